@@ -5,7 +5,7 @@
 # matching REGEX OPTION…: runs the tests on real servers whose names match, including the ignored ones.
 matching() { in_memory server_tests --run-ignored all -E "test(/$1/)" "${@:2}"; }
 
-# One version of PostgreSQL: all tests that depend on it, and the scenarios that need the commit fence.
+# One version of PostgreSQL: all tests that depend on it, and the scenarios that exercise the commit fence.
 version() {
     FREEZES=300 in_memory server_tests --run-ignored all -E 'not test(/^(clients|foreign|load|measure|update|upgrade|backup::(s3|random))::/)' &&
         run_scenarios scenarios/{requests/switchover,quorum/quorum-host-crash,rejoin/former-primary-rejoins-by-rewind}.toml \

@@ -1,13 +1,18 @@
 /*
- * The commit fence, which prevents a server without a lease from acknowledging commits.
+ * The commit fence, which prevents a primary without a lease from serving clients (invariant I5).
  *
- * The lease is checked twice. Before the commit record is written, a missing lease is an ordinary
- * error. However, the lease can also expire during the commit, for example because all processes
- * were frozen. It is too late to abort at that point, so the second check runs when the result is
- * sent to the client. The client then receives an error saying that the outcome is unknown, and the
- * session is terminated.
+ * Such a primary is usually just cut off for a moment, so its sessions wait instead of failing. They
+ * continue when the lease is renewed, and end when the node or the guard kills the server. A session
+ * waits at these points:
  *
- * The second check also covers a commit whose wait for synchronous replication was canceled.
+ * - Before a statement starts, so that it has no side effects.
+ * - Before each message with a result or an error, so that no stale read or lock is reported.
+ * - Before the commit record is written. If this wait is canceled, the transaction aborts.
+ * - Before the commit is acknowledged, because the lease can expire during the commit, for example
+ *   when all processes are frozen. It is too late to abort at that point. If this wait is canceled,
+ *   the client receives an error saying that the outcome is unknown, and the session is terminated.
+ *
+ * The last check also covers a commit whose wait for synchronous replication was canceled.
  * PostgreSQL would report success, even though a failover could lose the commit (see
  * confirmation.c).
  */
@@ -24,10 +29,17 @@
 #include "lease.h"
 #include "miscadmin.h"
 #include "sessions.h"
+#include "storage/ipc.h"
+#include "storage/pmsignal.h"
 #include "tcop/utility.h"
 #include "utils/backend_status.h"
 #include "utils/guc.h"
 #include "utils/snapmgr.h"
+#include "utils/wait_event.h"
+
+/* How often a waiting session checks the lease. */
+#define POLL_US 10000
+#define NO_LIMIT PG_UINT64_MAX
 
 bool		commit_fence = true;
 
@@ -39,9 +51,6 @@ static bool confirms_commit;
 /* Whether that commit's wait for synchronous replication was canceled. */
 static bool wait_canceled;
 
-/* Whether this session was made read-only because the server had no lease at login. */
-static bool began_without_lease;
-
 /* Whether the ReadyForQuery that follows the commit is still in the send buffer. */
 static bool ready_is_unsent;
 
@@ -51,30 +60,61 @@ static bool success_is_buffered;
 static const PQcommMethods *usual_methods;
 static PQcommMethods checking_methods;
 
+static const PQcommMethods *unfenced_methods;
+static PQcommMethods fenced_methods;
+
 static ClientAuthentication_hook_type next_authentication;
 static ExecutorStart_hook_type next_executor_start;
 static ProcessUtility_hook_type next_utility;
 
 static inline bool
-must_refuse(void)
+is_fenced(void)
 {
-	return commit_fence && !has_lease();
+	return commit_fence && !has_lease() && !RecoveryInProgress();
 }
 
-static void
-refuse(void)
+/*
+ * Returns true once this server is not fenced, or false if the wait is interrupted or reaches
+ * `limit`. It neither raises an error nor touches the latch, so it may be called from anywhere.
+ */
+static bool
+sleep_while_fenced(uint64 limit)
 {
+	while (is_fenced())
+	{
+		if (QueryCancelPending || ProcDiePending || proc_exit_inprogress || boot_time() >= limit ||
+			!PostmasterIsAlive())
+			return false;
+		pgstat_report_wait_start(PG_WAIT_EXTENSION);
+		pg_usleep(POLL_US);
+		pgstat_report_wait_end();
+	}
+	return true;
+}
+
+/* The nodes have few connections and retry whatever fails, so their sessions never wait. */
+static bool
+has_lease_after_waiting(void)
+{
+	return sleep_while_fenced(is_internal_session ? 0 : NO_LIMIT);
+}
+
+void
+await_lease(void)
+{
+	if (has_lease_after_waiting())
+		return;
+	CHECK_FOR_INTERRUPTS();
 	ereport(ERROR,
 			(errcode(ERRCODE_READ_ONLY_SQL_TRANSACTION),
-			 errmsg("cannot commit because this server has no valid lease"),
-			 errdetail("Another member may have become the primary."),
-			 errhint("Reconnect with target_session_attrs=read-write.")));
+			 errmsg("this server has no valid lease"),
+			 errdetail("Another member may have become the primary.")));
 }
 
 static inline bool
 may_not_confirm(void)
 {
-	return confirms_commit && commit_fence && (wait_canceled || !has_lease());
+	return confirms_commit && commit_fence && (wait_canceled || !has_lease_after_waiting());
 }
 
 /* Simulates a lost client connection, so that the session exits at the next safe point. */
@@ -84,6 +124,54 @@ end_session(void)
 	ClientConnectionLost = true;
 	InterruptPending = true;
 	return EOF;
+}
+
+/*
+ * Whether an ErrorResponse or NoticeResponse only says that the statement was canceled or that the
+ * server is going down (SQLSTATE class 57). Any other, such as a unique violation, can reveal data.
+ */
+static bool
+reports_intervention(const char *fields)
+{
+	for (; *fields != '\0'; fields += strlen(fields) + 1)
+	{
+		if (*fields == PG_DIAG_SQLSTATE)
+			return strncmp(fields + 1, "57", 2) == 0;
+	}
+	return false;
+}
+
+/* The other messages let a client log in, and get its prompt back after it has canceled a statement. */
+static bool
+is_result(char type, const char *message)
+{
+	/* A PANIC must not be delayed. */
+	if (type == 'E' || type == 'N')
+		return CritSectionCount == 0 && !reports_intervention(message);
+	/* ParameterStatus, ReadyForQuery, Authentication, BackendKeyData. */
+	return type != 'S' && type != 'Z' && type != 'R' && type != 'K';
+}
+
+/* Holds back results. The messages that follow a commit have been checked already. */
+static int
+fenced_putmessage(char type, const char *message, size_t length)
+{
+	if (is_result(type, message) && !confirms_commit && !has_lease_after_waiting())
+	{
+		CHECK_FOR_INTERRUPTS();
+		return end_session();
+	}
+	return unfenced_methods->putmessage(type, message, length);
+}
+
+/* This is how a walsender sends changes to a subscriber. */
+static void
+fenced_putmessage_noblock(char type, const char *message, size_t length)
+{
+	if (has_lease_after_waiting())
+		unfenced_methods->putmessage_noblock(type, message, length);
+	else
+		end_session();
 }
 
 static int
@@ -200,8 +288,8 @@ before_commit(bool has_xid)
 	 */
 	if (FirstSnapshotSet)
 		await_visible_commits();
-	if (has_xid && must_refuse())
-		refuse();
+	if (has_xid)
+		await_lease();
 	/* A transaction that wrote no WAL (say, only to temporary tables) does not wait for standbys. */
 	if (has_xid && XactLastRecEnd != 0)
 		begin_confirmed_commit();
@@ -222,45 +310,35 @@ on_transaction(XactEvent event, void *unused)
 		before_commit(has_xid);
 }
 
-/* Changes only the default, so that an explicit setting still takes precedence. */
-static void
-set_read_only(const char *value)
-{
-	SetConfigOption("default_transaction_read_only", value, PGC_SUSET, PGC_S_DYNAMIC_DEFAULT);
-}
-
 /*
- * A session that starts while the server has no lease is read-only, as on a standby. With
- * target_session_attrs=read-write, libpq detects this and tries the next host.
+ * A new client could wait like the others, but it may be looking for the primary among several
+ * hosts. Once another member may have been elected, the login therefore fails with the error of a
+ * server that is starting up, which makes drivers try the next host.
  */
 static void
 on_authentication(struct Port *port, int status)
 {
 	if (next_authentication)
 		next_authentication(port, status);
-	if (must_refuse() && !RecoveryInProgress())
-	{
-		began_without_lease = true;
-		set_read_only("on");
-	}
-}
-
-/* Makes such a session writable again, starting with its first transaction under a valid lease. */
-static void
-allow_writes_again(void)
-{
-	/* In a transaction block, the client may have chosen READ ONLY. */
-	if (!began_without_lease || IsTransactionBlock() || IsInParallelMode() || !has_lease())
+	if (status != STATUS_OK || is_internal_session)
 		return;
-	began_without_lease = false;
-	set_read_only("off");
-	XactReadOnly = DefaultXactReadOnly;
+	if (!sleep_while_fenced(pg_atomic_read_u64(&lease->logins_wait_until)))
+		ereport(FATAL,
+				(errcode(ERRCODE_CANNOT_CONNECT_NOW),
+				 errmsg("this server has no valid lease"),
+				 errdetail("Another member may have become the primary.")));
+	unfenced_methods = PqCommMethods;
+	fenced_methods = *unfenced_methods;
+	fenced_methods.putmessage = fenced_putmessage;
+	fenced_methods.putmessage_noblock = fenced_putmessage_noblock;
+	PqCommMethods = &fenced_methods;
 }
 
 static void
 on_executor_start(QueryDesc *query, int flags)
 {
-	allow_writes_again();
+	if (!is_internal_session)
+		await_lease();
 	/* The query has already taken its snapshot. */
 	if (commit_fence)
 		await_visible_commits();
@@ -276,11 +354,12 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 		   DestReceiver *destination, QueryCompletion *completion)
 {
 	Node	   *statement = planned->utilityStmt;
-	bool		was_writable = false;
 	bool		ends_prepared = false;
 	bool		is_commit = false;
 
-	allow_writes_again();
+	/* A check at commit would be too late for commands like DROP DATABASE, which delete files first. */
+	if (!is_internal_session)
+		await_lease();
 	if (IsA(statement, TransactionStmt))
 	{
 		/* The transaction that runs these commands has no XID of its own. */
@@ -295,19 +374,9 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 			 * succeeded.
 			 */
 			await_visible_commits();
-			if (must_refuse())
-				refuse();
+			await_lease();
 			begin_confirmed_commit();
 		}
-	}
-	else if (!IsA(statement, VariableSetStmt) && must_refuse() && !RecoveryInProgress())
-	{
-		/*
-		 * A check at commit would be too late for commands like DROP DATABASE, which delete files
-		 * first.
-		 */
-		was_writable = !XactReadOnly;
-		XactReadOnly = true;
 	}
 	if (next_utility)
 		next_utility(planned, text, read_only_tree, context, parameters, environment, destination,
@@ -315,8 +384,6 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 	else
 		standard_ProcessUtility(planned, text, read_only_tree, context, parameters, environment,
 								destination, completion);
-	if (was_writable)
-		XactReadOnly = false;
 	if (ends_prepared)
 		check_result(XactLastRecEnd, is_commit);
 }
@@ -337,7 +404,7 @@ define_commit_fence_settings(void)
 							   "Shows whether this server is a primary, a standby, or a fenced primary without a lease.",
 							   NULL, &state, "", PGC_INTERNAL, 0, NULL, NULL, show_state);
 	DefineCustomBoolVariable("pg_replica.commit_fence",
-							 "Refuses commits while this server has no lease.",
+							 "Makes clients wait while this server is a primary without a lease.",
 							 "Disable this only for repairs, because two servers could then accept writes.",
 							 &commit_fence, true, PGC_SUSET, 0, NULL, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* The commit fence, which prevents a server without a lease from acknowledging commits. */
+/* The commit fence, which makes the clients of a primary without a lease wait. */
 #ifndef PG_REPLICA_COMMIT_FENCE_H
 #define PG_REPLICA_COMMIT_FENCE_H
 
@@ -17,6 +17,9 @@ typedef struct
 } CommitFacts;
 
 extern CommitFacts *commit_facts __attribute__((visibility("hidden")));
+
+/* Waits for as long as this server is a primary without a lease. Raises an error if interrupted. */
+extern void await_lease(void);
 
 extern void define_commit_fence_settings(void);
 extern void install_commit_fence(void);

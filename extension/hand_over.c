@@ -21,7 +21,7 @@ static char *peers;
 static char *secret_file;
 static int	mode;
 static int	raft_port;
-static int	lease_ms;
+static int	failover_timeout_ms;
 static bool bootstrap;
 
 /* Each value is the index of its entry. The first is the default. */
@@ -34,9 +34,9 @@ define_text(const char *name, const char *description, char **value)
 }
 
 static void
-define_number(const char *name, const char *description, int *value, int usual, int max)
+define_number(const char *name, const char *description, int *value, int usual, int min, int max)
 {
-	DefineCustomIntVariable(name, description, NULL, value, usual, 1, max, PGC_POSTMASTER, 0,
+	DefineCustomIntVariable(name, description, NULL, value, usual, min, max, PGC_POSTMASTER, 0,
 							NULL, NULL, NULL);
 }
 
@@ -51,16 +51,16 @@ define_member_settings(void)
 {
 	define_text("pg_replica.program", "Path to the pg_replica binary. Setting this enables plugin mode.",
 				&node_program);
-	define_number("pg_replica.node_id", "Numeric ID of this member.", &node_id, 1, 999999);
+	define_number("pg_replica.node_id", "Numeric ID of this member.", &node_id, 1, 1, 999999);
 	define_text("pg_replica.peers", "Hosts of the initial members, in member ID order.", &peers);
 	define_text("pg_replica.secret_file", "File containing the cluster's shared secret.", &secret_file);
 	DefineCustomEnumVariable("pg_replica.mode", "Whether commits wait for standbys.", NULL, &mode, 0, modes,
 							 PGC_POSTMASTER, 0, NULL, NULL, NULL);
 	define_number("pg_replica.raft_port", "Port for Raft connections between members.", &raft_port, 7400,
-				  65535);
-	define_number("pg_replica.lease_ms",
-				  "Maximum time for which an isolated primary can keep accepting writes.",
-				  &lease_ms, 1000, 3600000);
+				  1, 65535);
+	define_number("pg_replica.failover_timeout_ms",
+				  "Longest pause that the cluster rides out without a failover.",
+				  &failover_timeout_ms, 2000, 200, 3600000);
 	define_flag("pg_replica.bootstrap", "Bootstraps the cluster from this member's data.", &bootstrap);
 }
 
@@ -112,7 +112,7 @@ hand_over(void)
 		"--peers", peers,
 		"--secret-file", secret_file,
 		"--raft-port", psprintf("%d", raft_port),
-		"--lease-ms", psprintf("%d", lease_ms),
+		"--failover-timeout-ms", psprintf("%d", failover_timeout_ms),
 		"--mode", pstrdup(modes[mode].name),
 		bootstrap ? "--bootstrap" : NULL,
 		NULL

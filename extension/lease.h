@@ -1,4 +1,4 @@
-/* The lease that allows this server to commit. */
+/* The lease that allows this server to serve clients as the primary. */
 #ifndef PG_REPLICA_LEASE_H
 #define PG_REPLICA_LEASE_H
 
@@ -18,6 +18,8 @@ typedef struct
 	pg_atomic_uint64 epoch;
 	/* 1 if commits must be confirmed by standbys, regardless of synchronous_standby_names. */
 	pg_atomic_uint64 needs_standbys;
+	/* Until then, no other member can have been elected, so a login waits for the lease. */
+	pg_atomic_uint64 logins_wait_until;
 } Lease;
 
 /* The mapped file; NULL if no node manages this server. */

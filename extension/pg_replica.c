@@ -84,10 +84,11 @@ _PG_init(void)
 		install_message_file();
 		install_structure_checks();
 		map_lease_file(lease_file);
+		/* The commit fence needs to know whether a session belongs to a node. */
+		install_session_hooks();
 		install_commit_fence();
 		install_routed_sessions();
 		install_short_shutdown();
-		install_session_hooks();
 		install_observer();
 		next_emit_log = emit_log_hook;
 		emit_log_hook = on_log_message;

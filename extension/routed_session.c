@@ -267,18 +267,6 @@ reporting_putmessage(char type, const char *message, size_t length)
 	return usual_methods->putmessage(type, message, length);
 }
 
-/*
- * Terminates the session before the commit fence can raise an error, so that the router can wait
- * for a new primary instead of failing the request.
- */
-static void
-require_lease(void)
-{
-	if (commit_fence && !has_lease())
-		ereport(FATAL, (errcode(ERRCODE_CANNOT_CONNECT_NOW),
-						errmsg("this server has no valid lease, and another member may be the primary")));
-}
-
 static void
 before_commit(bool is_prepare)
 {
@@ -294,7 +282,7 @@ before_commit(bool is_prepare)
 	has_unreported_settings = has_unreported_settings || commit_changes_settings(&reported_settings);
 	if (!TransactionIdIsValid(GetTopTransactionIdIfAny()))
 		return;
-	require_lease();
+	await_lease();
 	has_commit = true;
 	if (pin() != NULL)
 		committed = COMMITTED_WITH_STATE;
@@ -397,8 +385,6 @@ before_utility(Node *statement)
 	if (control && control->kind == TRANS_STMT_ROLLBACK)
 		lost_from = 0;
 	begin_statement(is_commit || (control && control->kind == TRANS_STMT_PREPARE));
-	if (!IsA(statement, VariableSetStmt))
-		require_lease();
 	pin_before_utility(statement);
 	/* These two have no transaction ID of their own. */
 	if (control && IsTransactionState() &&

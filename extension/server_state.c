@@ -32,6 +32,8 @@
 #include "utils/timestamp.h"
 #include "utils/wait_event.h"
 
+#define SLOW_MESSAGE_MS 1000
+
 #define WAIT_CLASS(wait_event) ((wait_event) & 0xFF000000U)
 
 /* Starts a value. The key is NULL for an element of an array. */
@@ -158,7 +160,6 @@ add_receiver(StringInfo json)
 	add_number(json, "timeline", receiver.receivedTLI);
 	add_if_valid(json, "upstream_lsn", receiver.latestWalEnd);
 	add_number(json, "silent_ms", TimestampDifferenceMilliseconds(receiver.lastMsgReceiptTime, GetCurrentTimestamp()));
-	add_if_valid(json, "timeout_ms", wal_receiver_timeout);
 	appendStringInfoChar(json, '}');
 }
 
@@ -186,6 +187,12 @@ add_standby(StringInfo json)
 
 	add_raw(json, "standby", "{");
 	add_receiver(json);
+#if PG_VERSION_NUM < 160000
+	/* While a message trickles in over a slow link, these versions send no status, and the walsender would time out. */
+	if (WalRcv->walRcvState == WALRCV_STREAMING &&
+		TimestampDifferenceExceeds(WalRcv->lastMsgReceiptTime, GetCurrentTimestamp(), SLOW_MESSAGE_MS))
+		WalRcvForceReply();
+#endif
 	add_startup_process(json);
 	pg_read_barrier();
 	add_if_valid(json, "receive_lsn", GetWalRcvFlushRecPtr(NULL, NULL));

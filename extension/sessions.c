@@ -6,6 +6,8 @@
  */
 #include "sessions.h"
 
+#include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <signal.h>
 #include <sys/mman.h>
 
@@ -19,6 +21,11 @@
 #include "storage/proc.h"
 #include "utils/timestamp.h"
 #include "utils/wait_event.h"
+
+/* Linux 6.15 added this option. */
+#ifndef TCP_RTO_MAX_MS
+#define TCP_RTO_MAX_MS 44
+#endif
 
 #define STANDBY_PREFIX "pg_replica_n"
 
@@ -63,6 +70,20 @@ owner_of(int index)
 	return *(volatile int *) &ProcGlobal->allProcs[index].procLatch.owner_pid;
 }
 
+/*
+ * TCP doubles its pause after each retransmission, so commits could wait twice as long as the network was down. The
+ * first option prevents that while little data is in flight, and the second on newer kernels. Failures are harmless.
+ */
+static void
+limit_retransmission_backoff(struct Port *port)
+{
+	int			on = 1;
+	int			longest_pause_ms = 1000;
+
+	(void) setsockopt(port->sock, IPPROTO_TCP, TCP_THIN_LINEAR_TIMEOUTS, &on, sizeof(on));
+	(void) setsockopt(port->sock, IPPROTO_TCP, TCP_RTO_MAX_MS, &longest_pause_ms, sizeof(longest_pause_ms));
+}
+
 static void
 on_authentication(struct Port *port, int status)
 {
@@ -72,6 +93,8 @@ on_authentication(struct Port *port, int status)
 		return;
 	is_internal_session = strcmp(port->user_name, "replica_keeper") == 0 ||
 		strcmp(port->user_name, "replica_streamer") == 0;
+	if (is_internal_session && am_walsender)
+		limit_retransmission_backoff(port);
 	my_session()->is_internal = is_internal_session;
 	NameStr(my_session()->application_name)[0] = '\0';
 	pg_write_barrier();

@@ -181,9 +181,9 @@ fn bench(args: BenchArgs, node: &Path) -> Exit {
         let mut missing = requirements::missing_for_patroni(&patroni.program);
         if selection.runners.is_empty() && !missing.is_empty() {
             eprintln!("{}\nmeasuring pg_replica only", missing.join("\n"));
-            selection.runners = vec![Manager::PgReplica];
+            selection.runners = vec![Manager::PgReplica, Manager::PgReplicaFastest];
         }
-        missing.retain(|_| selection.runners.iter().any(|it| *it != Manager::PgReplica));
+        missing.retain(|_| selection.runners.iter().any(|it| !it.is_pg_replica()));
         let trials = results.missing(&selection)?;
         let runs = trials.iter().map(|trial| TrialRun { trial: *trial, patroni: &patroni.program });
         let options = RunnerOptions { json: false, keep, jobs: NonZeroUsize::MIN };

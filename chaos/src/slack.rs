@@ -18,10 +18,6 @@ use crate::topology::link_kind;
 /// same time.
 const WRITABLE: Duration = Duration::from_millis(1_500);
 
-/// How late a guard may react after a thaw. The host's processes wake up one after the other, and
-/// each one then waits for a core.
-pub const GUARD_WAKES: Duration = Duration::from_millis(200);
-
 /// How late an answer may arrive. The receiver may wait for a core, and if packets are lost or
 /// delayed, an answer may take as long as the most patient client waits.
 #[must_use]

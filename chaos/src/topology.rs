@@ -29,8 +29,8 @@ pub(crate) fn firewall_rule(rule: FirewallRule) -> lab::FirewallRule {
 }
 
 pub(crate) fn link_fault(fault: LinkFault) -> lab::LinkFault {
-    let LinkFault { loss, extra, jitter, duplicate } = fault;
-    lab::LinkFault { loss, extra, jitter, duplicate }
+    let LinkFault { loss, extra, jitter, duplicate, kbit } = fault;
+    lab::LinkFault { loss, extra, jitter, duplicate, kbit }
 }
 
 pub(crate) fn link_kind(plan: &Plan) -> LinkKind {

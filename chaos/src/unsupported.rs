@@ -108,6 +108,7 @@ pub(crate) fn fault_method(flaw: PostgresFlaw) -> Result<FaultMethod, &'static s
         | PostgresFlaw::CheckpointerStuck
         | PostgresFlaw::ReplayStuck
         | PostgresFlaw::LongTransaction
+        | PostgresFlaw::BulkLoad
         | PostgresFlaw::WalRecycled
         | PostgresFlaw::ForeignData => Err("a real PostgreSQL cannot be made to fail in this way"),
     }

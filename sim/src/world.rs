@@ -81,7 +81,8 @@ async fn run_full_node<S: Sockets>(
     let (host, node) = (&member.host, member.config.node);
     let certificates = member_certificates(&format!("n{}", node.0));
     let identity = Identity { node, cluster: CLUSTER.into() };
-    let network = OsNetwork::on(sockets, peers, identity, certificates.clone());
+    let network =
+        OsNetwork::on(sockets, peers, identity, certificates.clone(), member.config.rules);
 
     let clock = host.clock().clone();
     let board = status_board(&member);

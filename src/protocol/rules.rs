@@ -130,16 +130,30 @@ rules! {
     /// A standby with WAL from a given epoch is known to have all commits from earlier epochs. It
     /// may still be missing commits from that epoch itself.
     require_later_epoch_as_proof: CoverBySameEpoch,
-    /// The guard kills PostgreSQL at the deadline.
+    /// The guard kills PostgreSQL at the deadline, if the node has not.
     guard_kills_at_deadline: GuardNeverFires,
-    /// The node stops a primary whose lease is about to expire.
-    node_fences: NodeNeverFences,
+    /// The node kills a primary whose epoch has ended, or that has had no lease for too long.
+    node_kills_former_primary: NodeNeverKills,
+    /// I15: a primary whose lease has expired is killed only after `unresponsive_ms`.
+    wait_for_lease_renewal: KillAtLeaseEnd,
+    /// I15: a silent primary is replaced only after `failover_timeout_ms`.
+    wait_for_silent_primary: SuspectAtOnce,
+    /// I15: a single copy is recorded only after the standby has been silent for as long.
+    wait_for_silent_standby: DropSilentStandbyAtOnce,
+    /// I15: a server that does not respond is killed only after `failover_timeout_ms`.
+    wait_for_paused_server: KillPausedServerAtOnce,
+    /// I15: the primary's silence counts only while a majority is reporting.
+    discount_time_without_majority: CountTimeWithoutMajority,
+    /// I15: a WAL receiver stays connected however long one message takes.
+    wait_for_slow_wal_message: TimeOutSlowMessage,
+    /// I15: heartbeats do not pile up on a slow link.
+    limit_heartbeats_in_flight: PileUpHeartbeats,
+    /// I15: a router keeps a connection for as long as TCP may need to recover from a disturbance.
+    wait_for_retransmission: CloseSessionDuringBackoff,
     /// A Raft vote is synced to disk before it is sent.
     persist_vote: ForgetVote,
     /// Raft log entries are synced before they are acknowledged.
     sync_raft_log_before_reply: AckLogBeforeSync,
-    /// A member runs PostgreSQL as a primary only while it holds a lease.
-    require_lease_to_write: PromoteWithoutLease,
     /// The elected primary cannot be removed from the cluster.
     refuse_to_remove_primary: RemovePrimary,
     /// During a failover, members with a copy of the data cannot be removed until the new primary
@@ -219,7 +233,7 @@ rules! {
     /// I9: the node's own commits never wait for a standby. A waiting session would occupy a
     /// walsender slot that the standby needs in order to connect.
     own_commits_wait_for_no_standby: OwnCommitsWait,
-    /// The commit fence checks the lease before a commit is acknowledged.
+    /// The commit fence checks the lease before a commit is acknowledged or a read is answered.
     commit_fence_checks_lease: CommitFenceNeverChecks,
     /// `initdb` runs only if the cluster has never had a database.
     initdb_only_once: InitializeOverRecord,

@@ -11,11 +11,12 @@ use pg_replica_node::api::RoutePage;
 use pg_replica_protocol::certificate_names::{member_name, wildcard_name};
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, NodeId};
 
-/// How long a request waits for a primary.
+/// How long a request waits for a primary, once the cluster has stopped waiting for the old one.
 pub const WAIT_LIMIT: Duration = Duration::from_secs(30);
-/// A connection to a server is given up if data has been unacknowledged for this long, which is
-/// enough for four retransmissions.
-pub const SILENCE_LIMIT: Duration = Duration::from_secs(4);
+/// Data may always be unacknowledged for this long, which is enough for four retransmissions.
+pub const SILENCE_LIMIT_MIN: Duration = Duration::from_secs(4);
+/// The first retransmission timeout, plus a round trip.
+const RETRANSMISSION_TIME: Duration = Duration::from_millis(500);
 /// A standby receives no new connections while its replay lag exceeds this limit.
 const STANDBY_LAG_MAX: Duration = Duration::from_secs(3);
 /// If no member responds for this long, the router resumes polling the seed addresses from
@@ -32,13 +33,15 @@ pub struct Route {
     pub(crate) last_crashed_epoch: Epoch,
     /// Extra time, on top of [`WAIT_LIMIT`], that requests may wait during a major upgrade.
     pub(crate) pause: Duration,
+    /// The cluster's `failover_timeout_ms`.
+    pub(crate) failover_timeout: Duration,
     /// `None` once the epoch has ended.
     pub primary: Option<Server>,
     /// Whether the primary has reported that it is accepting clients. A failed login clears this
     /// flag until the next such report.
     pub is_open: bool,
     /// Whether both the primary's node and its PostgreSQL server have been unreachable for
-    /// [`WAIT_LIMIT`].
+    /// [`Self::wait_limit`].
     pub(crate) is_unreachable: bool,
 }
 
@@ -51,6 +54,12 @@ pub struct Server {
 }
 
 impl Route {
+    /// How long a request waits for a primary.
+    #[must_use]
+    pub fn wait_limit(&self) -> Duration {
+        WAIT_LIMIT + self.failover_timeout
+    }
+
     /// Whether this route still has the same primary and epoch as `earlier`.
     #[must_use]
     pub fn continues(&self, earlier: &Self) -> bool {
@@ -73,6 +82,12 @@ pub struct KnownMembers {
     positions: VecDeque<(Duration, Lsn)>,
     heard_at: Option<Duration>,
     pub(crate) primary_heard_at: Duration,
+    /// The API address at which the primary last responded.
+    primary_api: Option<String>,
+    /// Whether the last poll of that address has failed.
+    is_primary_missed: bool,
+    /// When the primary last responded after a failed poll.
+    primary_regained_at: Duration,
 }
 
 impl KnownMembers {
@@ -131,6 +146,7 @@ impl KnownMembers {
             last_lossy_epoch: page.last_lossy_epoch,
             last_crashed_epoch: page.last_crashed_epoch,
             pause: Duration::from_secs(page.pause_seconds),
+            failover_timeout: Duration::from_millis(page.failover_timeout_ms),
             primary: page.primary.and_then(server),
             ..*route
         };
@@ -139,6 +155,12 @@ impl KnownMembers {
             new.is_open = is_from_primary && answer.is_open;
             new.is_unreachable = false;
             self.primary_heard_at = now;
+        }
+        if is_from_primary {
+            self.primary_api = Some(at.to_owned());
+            if std::mem::take(&mut self.is_primary_missed) {
+                self.primary_regained_at = now;
+            }
         }
         if is_from_primary && let Some(lsn) = answer.flush_lsn {
             self.positions.push_back((now, lsn));
@@ -159,13 +181,29 @@ impl KnownMembers {
         {
             self.standbys.insert(at.to_owned(), answer.member);
         } else {
-            self.miss(at);
+            self.standbys.remove(at);
         }
     }
 
-    /// Stops sending new connections to the standby at this address, if there is one.
-    pub(crate) fn miss(&mut self, at: &str) {
+    /// Records a failed poll. A standby at this address gets no new connections.
+    pub fn miss(&mut self, at: &str) {
         self.standbys.remove(at);
+        self.is_primary_missed |= self.primary_api.as_deref() == Some(at);
+    }
+
+    /// Whether to give up a connection whose data has been unacknowledged since `since`.
+    ///
+    /// TCP doubles the pause after each retransmission. If the network is down for 7 s, a healthy
+    /// connection therefore stays silent for almost 13 s. The limit allows for the longest
+    /// disturbance that the cluster rides out, or for a longer one that the polls have shown. A
+    /// connection that is silent while the primary keeps responding is probably one that a firewall
+    /// has forgotten.
+    #[must_use]
+    pub fn has_timed_out(&self, since: Duration, now: Duration) -> bool {
+        let disturbed_until = if self.is_primary_missed { now } else { self.primary_regained_at };
+        let observed = disturbed_until.saturating_sub(since).min(WAIT_LIMIT / 2);
+        let disturbance = observed.max(Duration::from_millis(self.page.failover_timeout_ms));
+        now.saturating_sub(since) >= SILENCE_LIMIT_MIN.max(disturbance * 2 + RETRANSMISSION_TIME)
     }
 
     pub(crate) fn is_silent_for(&self, time: Duration, now: Duration) -> bool {
@@ -228,6 +266,24 @@ mod tests {
         assert!(!trusts("learned", 3, 2, 1) && !trusts("named", 3, 3, 1));
         assert!(!trusts("learned", 3, 3, 60) && !trusts("learned", 3, 2, 60));
         assert!(trusts("named", 4, 4, 60), "all members may have been replaced");
+    }
+
+    #[test]
+    fn a_silent_connection_is_kept_for_as_long_as_tcp_may_be_backing_off() {
+        let limit = |failover_timeout_ms, cut_for: Option<u64>| {
+            let mut known = KnownMembers::new(vec!["a".into()]);
+            let page = RoutePage { failover_timeout_ms, ..page(1, 0) };
+            known.update("a", &page, Duration::ZERO, &mut Route::default());
+            if let Some(seconds) = cut_for {
+                known.miss("a");
+                known.update("a", &page, Duration::from_secs(seconds), &mut Route::default());
+            }
+            (0..).find(|seconds| known.has_timed_out(Duration::ZERO, Duration::from_secs(*seconds)))
+        };
+        assert_eq!(limit(200, None), Some(4));
+        assert_eq!(limit(5_000, None), Some(11));
+        assert_eq!(limit(2_000, Some(7)), Some(15));
+        assert_eq!(limit(2_000, Some(3_600)), Some(31));
     }
 
     #[test]

@@ -11,6 +11,7 @@
 #![allow(missing_docs, reason = "test code is documented only where a name is not enough")]
 #![allow(clippy::disallowed_methods, reason = "real processes run in real time")]
 
+mod blip;
 mod cluster;
 mod command;
 mod directory;
@@ -19,10 +20,12 @@ mod launcher;
 mod ledger;
 mod log_pipe;
 mod postgres;
+mod session;
 pub mod tools;
 mod wait;
 mod wrappers;
 
+pub use blip::{Blip, BlipClients, BlipCost, Disturbance, OpenTransaction};
 pub use cluster::{Addresses, Builder, CLIENTS, Cluster, Condition};
 pub use command::{
     Background, assert_contains, code_and_text, exits_with, outcome, printed, program,
@@ -33,6 +36,7 @@ pub use launcher::Launcher;
 pub use ledger::{Ledger, Written};
 pub use log_pipe::LogPipe;
 pub use postgres::{Postgres, account, free_ports};
+pub use session::{Repeater, Session, Success};
 pub use wait::{LIMIT, eventually, holds_within, within};
 pub use wrappers::{Programs, WrappedProgram};
 

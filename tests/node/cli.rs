@@ -155,14 +155,14 @@ fn environment_variables_and_set_override_the_file() {
     let file = directory.path("node.toml");
     run(0, &["init", "--output", &file]);
     create_secret(&directory, &file);
-    let mut check = program(["check", "--set", "settings.lease_ms=4000"]);
+    let mut check = program(["check", "--set", "settings.failover_timeout_ms=4000"]);
     check.env("PG_REPLICA_CONFIG", &file).env("PG_REPLICA_POSTGRES_DATA_DIR", "/elsewhere");
     let text = printed(&mut check);
     for part in [
         "/elsewhere at 127.0.0.1:5433",
-        "lease 4000 ms",
+        "failover timeout 4000 ms",
         "postgres.data_dir, by environment variable PG_REPLICA_POSTGRES_DATA_DIR",
-        "settings.lease_ms, by --set settings.lease_ms",
+        "settings.failover_timeout_ms, by --set settings.failover_timeout_ms",
     ] {
         assert_contains(&text, part);
     }

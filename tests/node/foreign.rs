@@ -14,7 +14,7 @@ use harness::{Cluster, Condition, LIMIT, Launcher, exits_with, within};
 const PATIENT_TIMING: [&str; 8] = [
     "settings.lease_ms=5000",
     "settings.heartbeat_ms=500",
-    "settings.suspect_ms=3000",
+    "settings.failover_timeout_ms=2000",
     "settings.stop_ms=10000",
     "settings.unresponsive_ms=120000",
     "raft.heartbeat_ms=400",

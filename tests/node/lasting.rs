@@ -8,12 +8,13 @@ use std::time::Duration;
 use harness::{CLIENTS, Cluster, Condition, LIMIT, Ledger, within};
 use pg_replica_node::api::PostgresState;
 use pg_replica_protocol::health::Verdict;
-use pg_replica_router::route::SILENCE_LIMIT;
+use pg_replica_router::route::SILENCE_LIMIT_MIN;
 use rustix::process::{Pid, Signal, kill_process};
 
 #[test]
 fn routed_sessions_end_when_a_firewall_forgets_their_connections() {
-    let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
+    let builder = Cluster::builder().set("settings.failover_timeout_ms=200");
+    let Some(mut cluster) = builder.in_namespaces().with_app().start() else { return };
     let (primary, url) = (cluster.primary(), cluster.app_url());
     // The first session is waiting for a reply when its connection is forgotten. The second one
     // sends its next request afterward.
@@ -43,7 +44,7 @@ fn a_routed_copy_may_wait_for_a_lock_for_longer_than_the_silence_limit() {
     cluster.sql("create table copied (number int unique, padding text)");
     let rows: String = (1..=20_000).map(|number| format!("{number}\t{:1000}\n", "")).collect();
     let file = cluster.directory.write("rows", &rows);
-    let seconds = SILENCE_LIMIT.as_secs() * 2;
+    let seconds = SILENCE_LIMIT_MIN.as_secs() * 4;
     let blocker =
         format!("begin; insert into copied values (1); select pg_sleep({seconds}); rollback");
 
@@ -89,14 +90,15 @@ fn the_router_follows_a_new_primary_during_a_dns_outage() {
 
 #[test]
 fn a_stopped_wal_receiver_is_not_shown_as_streaming_and_delays_no_failover() {
-    let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
+    let builder = Cluster::builder().set("settings.failover_timeout_ms=200");
+    let Some(mut cluster) = builder.in_namespaces().with_app().start() else { return };
     cluster.wait_for(Condition::Healthy);
     let standby = cluster.standbys()[0];
     let receiver =
         |cluster: &Cluster| cluster.psql(standby, "select pid from pg_stat_wal_receiver");
     let stop = |pid: &str| kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::STOP);
 
-    // No client is writing, so the receiver's silence is the only evidence.
+    // No client is writing, so the state of the receiver's process is the only evidence.
     let first = receiver(&cluster);
     stop(&first).unwrap();
     within(LIMIT, "status stops showing the standby as streaming", || {

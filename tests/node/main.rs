@@ -8,6 +8,7 @@ mod access_rules;
 mod addresses;
 mod adopt;
 mod backup;
+mod blips;
 mod blocked_port;
 mod changes;
 mod cli;

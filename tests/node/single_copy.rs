@@ -3,12 +3,16 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use harness::{Cluster, Condition, Ledger, assert_contains};
+use harness::{Builder, Cluster, Condition, Ledger, assert_contains};
 use pg_replica_protocol::health::HealthCode;
 use rustix::process::{Pid, Signal, kill_process};
 
 fn pair() -> Option<(Cluster, usize, usize)> {
-    let builder = Cluster::builder().witnesses(&[3]).set("settings.allow_single_copy=true");
+    pair_from(Cluster::builder())
+}
+
+fn pair_from(builder: Builder) -> Option<(Cluster, usize, usize)> {
+    let builder = builder.witnesses(&[3]).set("settings.allow_single_copy=true");
     let cluster = builder.with_app().start()?;
     cluster.wait_for(Condition::Healthy);
     let primary = cluster.primary();
@@ -67,7 +71,8 @@ fn the_operator_chooses_between_waiting_for_a_lost_single_copy_and_losing_commit
 #[test]
 #[ignore = "release check"]
 fn a_standby_that_is_connected_but_confirms_nothing_stalls_commits_only_briefly() {
-    let Some((cluster, primary, _)) = pair() else { return };
+    let builder = Cluster::builder().set("settings.failover_timeout_ms=200");
+    let Some((cluster, primary, _)) = pair_from(builder) else { return };
     let ledger = Ledger::start(&cluster);
     ledger.await_progress();
     let walsender =

@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use harness::{Cluster, Condition, Ledger, assert_contains, exits_with, outcome};
-use pg_replica_host::guard::command_line;
+use pg_replica_host::guard::{command_line, server_processes};
 use pg_replica_protocol::control::Mode;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -112,7 +112,8 @@ fn a_lock_queue_on_pg_class_neither_gets_the_primary_killed_nor_blocks_a_switcho
 #[test]
 #[ignore = "release check"]
 fn a_switchover_in_async_mode_loses_nothing_if_its_shutdown_is_killed() {
-    let Some(cluster) = Cluster::builder().mode(Mode::Async).with_app().start() else { return };
+    let builder = Cluster::builder().mode(Mode::Async).set("settings.failover_timeout_ms=200");
+    let Some(cluster) = builder.with_app().start() else { return };
     cluster.wait_for(Condition::Healthy);
     let primary = cluster.primary();
     cluster.sql("create table numbers (n int)");
@@ -125,8 +126,11 @@ fn a_switchover_in_async_mode_loses_nothing_if_its_shutdown_is_killed() {
     let switchover =
         cluster.background("switchover", &mut cluster.admin_command("switchover --yes"));
     cluster.await_log(primary, "shutting down PostgreSQL");
-    // As on a starved host: the lease expires, and the guard kills PostgreSQL.
+    // As on a host that is out of memory: the node stalls, and PostgreSQL is killed.
     kill_process(cluster.pid(primary), Signal::STOP).unwrap();
+    for pid in server_processes(cluster.data_dir(primary).as_ref()).unwrap() {
+        let _ = kill_process(pid, Signal::KILL);
+    }
     sleep(Duration::from_secs(6));
     kill_process(cluster.pid(primary), Signal::CONT).unwrap();
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
+use pg_replica_protocol::control::Timing;
 use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId};
 use pg_replica_protocol::postgres::{
     Observation, PostgresError, StartMode, StopMode, SyncStandbys, Upstream,
@@ -28,6 +29,8 @@ pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a case waits for something that must not happen.
 pub(crate) const SHORT_TIME: Duration = Duration::from_millis(700);
+/// For how long after the end of a lease logins wait for its renewal.
+pub(crate) const LOGIN_WAIT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) const DETACHED: StartMode = StartMode::Standby { upstream: None };
@@ -54,7 +57,8 @@ pub(crate) trait TestCluster {
     /// Writes one row to the server.
     async fn write(&self, node: u64, row: u64, limit: Duration) -> WriteResult;
 
-    /// Gives the server a lease of this epoch that ends after `span`.
+    /// Gives the server a lease of this epoch that ends after `span`. Logins then wait for
+    /// [`LOGIN_WAIT`].
     async fn extend_lease(&self, node: u64, epoch: Epoch, span: Duration);
 
     /// The rows that a client reads from the server, in order.
@@ -119,6 +123,7 @@ pub(crate) trait TestCluster {
             address: self.address(node),
             epoch: Epoch(epoch),
             is_forwarded: false,
+            timeout: Timing::default().replication_timeout(),
         }
     }
 

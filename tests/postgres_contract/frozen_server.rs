@@ -60,7 +60,7 @@ async fn late_acknowledgments(cluster: &RealCluster, freezes: u64) -> u64 {
     cluster.bootstrap_with_standbys(&[]).await;
     let server = cluster.server(1);
     let prepared_until = OsClock.now() + Duration::from_secs(3);
-    server.extend_lease(Epoch(1), prepared_until).await.unwrap();
+    server.extend_lease(Epoch(1), prepared_until, prepared_until).await.unwrap();
     let client = cluster.client(1).await.unwrap();
     client.batch_execute("create table written (client bigint, number bigint)").await.unwrap();
     for number in 0..CLIENTS {
@@ -75,6 +75,10 @@ async fn late_acknowledgments(cluster: &RealCluster, freezes: u64) -> u64 {
     let freezing = std::thread::spawn(move || {
         let late = (0..freezes).map(|_| freeze_once(&server, &data, &of_thread)).sum();
         of_thread.ended.store(true, Relaxed);
+        // The clients are still waiting for a lease.
+        let later = OsClock.now() + Duration::from_mins(1);
+        let extended = server.extend_lease(Epoch(1), later, later);
+        extended.now_or_never().expect("it does not wait").unwrap();
         late
     });
     let clients = (0..CLIENTS).map(|number| write(cluster, number, &counters));
@@ -93,7 +97,8 @@ fn freeze_once(server: &OsPostgres, data: &Path, counters: &Counters) -> u64 {
     let mut lease_end = Moment::default();
     while OsClock.now() < renewed_until {
         lease_end = OsClock.now() + LEASE;
-        server.extend_lease(Epoch(1), lease_end).now_or_never().expect("it does not wait").unwrap();
+        let extended = server.extend_lease(Epoch(1), lease_end, lease_end);
+        extended.now_or_never().expect("it does not wait").unwrap();
         std::thread::sleep(RENEWAL);
     }
     std::thread::sleep(random(20));

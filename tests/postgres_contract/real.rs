@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
-use super::cluster::{TestCluster, WriteResult};
+use super::cluster::{LOGIN_WAIT, TestCluster, WriteResult};
 
 /// Little memory, and no shared memory outside of the data directory that a killed server would
 /// leave behind.
@@ -264,7 +264,8 @@ impl TestCluster for RealCluster {
     }
 
     async fn extend_lease(&self, node: u64, epoch: Epoch, span: Duration) {
-        self.server(node).extend_lease(epoch, OsClock.now() + span).await.unwrap();
+        let until = OsClock.now() + span;
+        self.server(node).extend_lease(epoch, until, until + LOGIN_WAIT).await.unwrap();
     }
 
     async fn rows(&self, node: u64) -> Vec<u64> {

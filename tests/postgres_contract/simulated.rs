@@ -17,7 +17,7 @@ use sim_core::record::facts::{Fact, FactSink, Row};
 use sim_core::scenario::PostgresFlaw;
 use sim_core::streams::{Concern, Streams};
 
-use super::cluster::{TestCluster, WriteResult};
+use super::cluster::{LOGIN_WAIT, TestCluster, WriteResult};
 
 #[derive(Default)]
 struct Facts(Mutex<Vec<(Duration, Fact)>>);
@@ -132,7 +132,8 @@ impl TestCluster for SimulatedCluster {
 
     async fn extend_lease(&self, node: u64, epoch: Epoch, span: Duration) {
         let host = &self.hosts[usize::try_from(node - 1).unwrap()];
-        self.server(node).extend_lease(epoch, host.clock().now() + span).await.unwrap();
+        let until = host.clock().now() + span;
+        self.server(node).extend_lease(epoch, until, until + LOGIN_WAIT).await.unwrap();
     }
 
     async fn rows(&self, node: u64) -> Vec<u64> {

@@ -1,13 +1,13 @@
 //! Tests the README's first command, `pg_replica demo`, with real PostgreSQL.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write, stderr};
+use std::io::{Write, stderr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use rustix::fs::{StatVfsMountFlags, statvfs};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Pid;
 use tempfile::TempDir;
 
 /// The README's first command, or the binary in `CI_PROGRAM`.
@@ -52,26 +52,15 @@ fn processes_in(directory: &Path) -> Vec<Pid> {
     matching.filter_map(|it| Pid::from_raw(it.file_name().to_str()?.parse().ok()?)).collect()
 }
 
-/// Runs a demo to its end, and returns its output. With `kills_primary`, it does what the demo
-/// suggests for that.
+/// Runs a demo to its end, and returns its output.
 #[track_caller]
-fn run_demo(mode: &str, seconds: &str, kills_primary: bool) -> String {
+fn run_demo(options: &[&str]) -> String {
     let directory = temporary_directory();
     let mut demo = first_command();
-    demo.args(["demo", "--seconds", seconds, "--mode", mode]).env("TMPDIR", directory.path());
-    let mut demo = demo.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("it runs");
-    let mut text = String::new();
-    for line in BufReader::new(demo.stdout.take().expect("it is piped")).lines() {
-        let line = line.expect("the demo prints text");
-        if let Some(primary) = line.strip_prefix("pkill -9 -f ").filter(|_| kills_primary) {
-            for pid in processes_in(primary.as_ref()) {
-                // The process may have ended by now.
-                let _ = kill_process(pid, Signal::KILL);
-            }
-        }
-        text += &(line + "\n");
-    }
-    assert!(demo.wait().expect("it was started here").success(), "{text}");
+    demo.arg("demo").args(options).env("TMPDIR", directory.path());
+    let output = demo.stdin(Stdio::null()).stderr(Stdio::inherit()).output().expect("it runs");
+    let text = String::from_utf8(output.stdout).expect("the demo prints text");
+    assert!(output.status.success(), "{text}");
     let left = directory.path().read_dir().expect("the directory exists").count();
     assert_eq!(left, 0, "the demo must delete its directory");
     assert_eq!(processes_in(directory.path()), []);
@@ -88,7 +77,7 @@ fn the_demo_loses_no_rows_and_leaves_nothing_behind() {
         return;
     }
     for mode in ["quorum-sync", "async"] {
-        let text = run_demo(mode, "3", false);
+        let text = run_demo(&["--seconds", "3", "--mode", mode]);
         assert!(text.contains(" rows acknowledged, 0 lost; outages: none"), "{text}");
         assert!(text.contains("psql 'postgresql://demo:"), "{text}");
         // A node that repeats an operation on PostgreSQL all the time would make writing very slow.
@@ -97,8 +86,12 @@ fn the_demo_loses_no_rows_and_leaves_nothing_behind() {
         assert!(acknowledged.is_some_and(|rows| rows > 200), "{text}");
     }
 
-    let text = run_demo("quorum-sync", "6", true);
-    let result = text.lines().last().unwrap_or_default();
-    assert!(text.contains("(epoch 2)"), "another member is elected: {text}");
-    assert!(result.contains(" commits per second; ") && result.contains(", 0 lost; "), "{text}");
+    // The demo stops after the last key's outcome, so the 60 s are only a time limit.
+    let text = run_demo(&["--seconds", "60", "--press", "b,k"]);
+    let outcomes: Vec<&str> = text.lines().filter(|line| line.starts_with("You ")).collect();
+    let [blip, kill] = outcomes[..] else { panic!("each key has one outcome: {text}") };
+    assert!(blip.contains("Writes stopped for "), "{text}");
+    assert!(blip.contains("There was no failover, and no acknowledged rows were lost."), "{text}");
+    assert!(blip.contains("The clients saw no errors."), "{text}");
+    assert!(kill.contains(" is the new primary, and no acknowledged rows were lost."), "{text}");
 }

@@ -33,6 +33,8 @@ const WARM_UP: Duration = Duration::from_secs(2);
 pub enum Manager {
     /// pg_replica with default settings.
     PgReplica,
+    /// pg_replica with the lowest `failover_timeout_ms`.
+    PgReplicaFastest,
     /// Patroni with the fastest settings that its own validation accepts.
     PatroniFastest,
     /// Patroni with default settings.
@@ -113,6 +115,14 @@ pub struct Selection {
     pub faults: Vec<Incident>,
 }
 
+impl Manager {
+    /// Whether this is pg_replica, with whatever settings.
+    #[must_use]
+    pub fn is_pg_replica(self) -> bool {
+        matches!(self, Self::PgReplica | Self::PgReplicaFastest)
+    }
+}
+
 impl Replication {
     fn mode(self) -> Mode {
         match self {
@@ -167,7 +177,9 @@ impl Trial {
     fn warm_up(&self) -> Duration {
         let loop_wait = match self.runner {
             // Its own timers are shorter, so it can wait as long as the fastest Patroni.
-            Manager::PgReplica | Manager::PatroniFastest => PatroniTiming::FASTEST.loop_wait,
+            Manager::PgReplica | Manager::PgReplicaFastest | Manager::PatroniFastest => {
+                PatroniTiming::FASTEST.loop_wait
+            }
             Manager::Patroni => PatroniTiming::DEFAULT.loop_wait,
         };
         let share = f64::from(self.run.reverse_bits()) / 2_f64.powi(32);

@@ -64,7 +64,10 @@ pub(super) fn write(
 fn write_faults(text: &mut String, cells: &Cells<'_>, replication: Replication, runs: usize) {
     let runners = runners_with(cells, |how, fault| how == replication && fault != Incident::Idle);
     let (names, lines) = heading(&runners);
-    let _ = writeln!(text, "| fault | | {names} | fastest ÷ ours |\n|---|---|{lines}---|");
+    let _ = writeln!(
+        text,
+        "| fault | | {names} | fastest Patroni ÷ our default |\n|---|---|{lines}---|"
+    );
     let other_faults = Incident::value_variants().iter().filter(|fault| **fault != Incident::Idle);
     for fault in other_faults.copied() {
         let of = |runner| cells.get(&(replication, fault, runner)).map_or(&[][..], Vec::as_slice);
@@ -119,6 +122,7 @@ fn runners_with(
 fn heading(runners: &BTreeSet<Manager>) -> (String, String) {
     let mut names = runners.iter().map(|runner| match runner {
         Manager::PgReplica => "pg_replica",
+        Manager::PgReplicaFastest => "pg_replica, fastest",
         Manager::PatroniFastest => "Patroni, fastest",
         Manager::Patroni => "Patroni, default",
     });
@@ -128,7 +132,7 @@ fn heading(runners: &BTreeSet<Manager>) -> (String, String) {
 /// The median of each phase, over the runs that had a failover.
 fn write_phases(text: &mut String, cells: &Cells<'_>) {
     let mut lines = String::new();
-    for ((replication, fault, _), all) in cells {
+    for ((replication, fault, runner), all) in cells {
         let failovers: Vec<Phases> = all.iter().filter_map(|one| one.phases).collect();
         let median = |phase: usize| {
             let of =
@@ -138,8 +142,9 @@ fn write_phases(text: &mut String, cells: &Cells<'_>) {
         let Some(medians) = (0..4).map(median).collect::<Option<Vec<_>>>() else { continue };
         let (fault, mode, count) = (fault_name(*fault), replication.mode(), failovers.len());
         let layout = if *replication == Replication::Pair { ", two servers" } else { "" };
-        let _ =
-            writeln!(lines, "| {fault} | `{mode}`{layout} | {count} | {} |", medians.join(" | "));
+        let setting = if *runner == Manager::PgReplicaFastest { ", fastest" } else { "" };
+        let medians = medians.join(" | ");
+        let _ = writeln!(lines, "| {fault} | `{mode}`{layout}{setting} | {count} | {medians} |");
     }
     if !lines.is_empty() {
         let _ = writeln!(

@@ -17,7 +17,9 @@ use tokio::time::sleep;
 use super::figures::{self, Measurements};
 use super::{Incident, Manager, Replication, Trial, name};
 use crate::cluster_under_test::node::raft_history;
-use crate::cluster_under_test::{ClusterKind, LogDetail, PatroniTiming};
+use crate::cluster_under_test::{
+    ClusterKind, FASTEST_FAILOVER_TIMEOUT_MS, LogDetail, PatroniTiming,
+};
 use crate::runner::{Ending, Experiment, Report};
 use crate::world::clients::Purpose;
 use crate::world::host::{Host, resource_use_of};
@@ -61,7 +63,9 @@ impl Experiment for TrialRun<'_> {
     fn run(&self, node: &Path, keep: bool) -> io::Result<Report> {
         let patroni = |timing| ClusterKind::Patroni(self.patroni.to_owned(), timing);
         let kind = match self.trial.runner {
-            Manager::PgReplica => ClusterKind::PgReplica(node.to_owned(), LogDetail::Normal),
+            Manager::PgReplica | Manager::PgReplicaFastest => {
+                ClusterKind::PgReplica(node.to_owned(), LogDetail::Normal)
+            }
             Manager::PatroniFastest => patroni(PatroniTiming::FASTEST),
             Manager::Patroni => patroni(PatroniTiming::DEFAULT),
         };
@@ -92,6 +96,9 @@ impl Trial {
         let mode = self.replication.mode();
         let mut cluster = world::plan_without_events(HOSTS - witnesses, witnesses, mode, 4);
         cluster.cluster.allow_single_copy = is_pair;
+        if self.runner == Manager::PgReplicaFastest {
+            cluster.cluster.timing.failover_timeout_ms = FASTEST_FAILOVER_TIMEOUT_MS;
+        }
         Plan { seed: self.run.into(), events: event.into_iter().collect(), ..cluster }
     }
 
@@ -130,7 +137,7 @@ impl Trial {
         world.kill_hosts(&hosts);
         let (acks, fault_at) = (&evidence.acks, evidence.last_fault_at);
         let mut measured = figures::of_clients(acks, &rows, [fault_at, healed, counted_at]);
-        if self.runner == Manager::PgReplica {
+        if self.runner.is_pg_replica() {
             let (cluster, start) = (&*world.cluster, world.wall_at_start());
             let history = raft_history::read(cluster, &hosts, &BTreeSet::new(), start).await?;
             measured.phases = figures::phases(&history.entries, acks, fault_at);

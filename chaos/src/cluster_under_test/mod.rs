@@ -28,6 +28,8 @@ pub use patroni::PatroniTiming;
 /// The port of a member's HTTP interface.
 const API: u16 = 8008;
 pub const POSTGRES: u16 = 5432;
+/// The lowest `failover_timeout_ms` that pg_replica accepts.
+pub const FASTEST_FAILOVER_TIMEOUT_MS: u64 = 200;
 
 /// The answer of a member. `None`: it does not answer.
 pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>;

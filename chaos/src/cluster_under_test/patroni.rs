@@ -104,7 +104,7 @@ impl PatroniCluster {
                     "unix_socket_directories": state.join("socket"),
                     "shared_buffers": "32MB",
                     "dynamic_shared_memory_type": "mmap",
-                    // How fast servers notice each other's failure, as in a pg_replica cluster.
+                    // Short timeouts, so that the servers notice each other's failure quickly.
                     "wal_receiver_status_interval": "1s",
                     "wal_receiver_timeout": "1s",
                     "wal_sender_timeout": "2500ms",

@@ -1,14 +1,15 @@
 //! Seeded random runs on real servers (`docs/internals/real-servers.md`).
 //!
 //! The simulator cannot find bugs that depend on behavior missing from its PostgreSQL model. To
-//! cover that gap, each seed selects a layout, a mode, one to three actions and a primary failure.
-//! A real cluster is then checked against the rules in `rules`.
+//! cover that gap, each seed selects a layout, a mode, a blip, one to three actions and a primary
+//! failure. A real cluster is then checked against the rules in `rules`.
 //!
-//! Reading order: `action` (what can happen), `plan` (what happens in one run), `run` (the run),
-//! `record` (what was observed), `rules` (the checks). This file turns a plan into an experiment
-//! and reports the outcome.
+//! Reading order: `action` and `blip` (what can happen), `plan` (what happens in one run), `run`
+//! (the run), `record` (what was observed), `rules` (the checks). This file turns a plan into an
+//! experiment and reports the outcome.
 
 pub mod action;
+pub mod blip;
 pub mod plan;
 pub mod record;
 pub mod rules;
@@ -97,6 +98,7 @@ fn report(plan: &Exploration, record: &Record, known_issues: &KnownIssues) -> Re
         .chain(impossible.iter().map(|name| format!("{name} was not possible")))
         .chain(commands.iter().map(|command| format!("ran `{command}`")));
     let mut counts: Vec<_> = broken.iter().map(|it| (format!("broke {}", it.rule), 1)).collect();
+    counts.push(("blips".into(), record.blip.is_some().into()));
     counts.push(("faults of a primary".into(), rounds.len() as u64));
     counts.push(("needless base backups".into(), record.needless_base_backups()));
     if let Some(history) = &record.transactions {

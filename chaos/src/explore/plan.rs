@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use itertools::Itertools;
-use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::control::{Mode, Timing};
 use serde::{Deserialize, Serialize};
 use sim::scenario::{BadInput, Plan};
 use sim::streams::{Concern, Stream, Streams};
 
 use super::action::{Action, Catalog, Effect, FaultKind, Place, parse_toml, read_text};
+use super::blip::Blip;
 use crate::world::plan_without_events;
 
 /// A step's `chance` is below this number.
@@ -145,6 +146,8 @@ pub struct Exploration {
     pub layout: Layout,
     /// The replication mode.
     pub mode: Mode,
+    /// The cluster's `failover_timeout_ms`. `None`: the default.
+    pub failover_timeout_ms: Option<u64>,
     /// The shapes that the database gets before the actions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shapes: Vec<String>,
@@ -168,6 +171,8 @@ pub struct Exploration {
     /// Clients also run transactions through routers (R11).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub transactions: bool,
+    /// A disturbance before the actions, which must cause no intervention (R8).
+    pub blip: Option<Blip>,
     /// What is done before the first fault, in this order.
     #[serde(default, rename = "action")]
     pub steps: Vec<Step>,
@@ -214,6 +219,7 @@ impl Exploration {
             mode,
             shapes: draw_shapes(catalog, layout, mode, &stream),
             faults: vec![draw_fault(&faults, catalog, &stream)],
+            blip: Some(Blip::draw(layout, Timing::default().failover_timeout(), &stream)),
             steps,
             lasts: (choice.long && seed.is_multiple_of(LONG_EVERY)).then_some(LONG),
             transactions: choice.transactions,
@@ -243,6 +249,12 @@ impl Exploration {
         if let Some(shape) = self.shapes.iter().find(|it| !catalog.shapes.contains_key(*it)) {
             let known = catalog.shapes.keys().join(", ");
             return Some(format!("unknown shape `{shape}`; expected one of {known}"));
+        }
+        if self.blip.and_then(|blip| blip.on).is_some_and(|on| !self.layout.has(on)) {
+            return Some("the blip is on a witness, but this layout has none".into());
+        }
+        if let Err(error) = self.cluster().cluster.timing.check() {
+            return Some(error.to_string());
         }
         self.steps.iter().find_map(|Step { name, on, chance, power_failure, .. }| {
             let Some(action) = catalog.actions.get(name) else {
@@ -318,6 +330,9 @@ impl Exploration {
         let (nodes, witnesses) = (self.layout.servers(), self.layout.has(Place::Witness).into());
         let mut plan = plan_without_events(nodes, witnesses, self.mode, nodes);
         plan.cluster.allow_single_copy = self.layout == Layout::SingleCopy;
+        if let Some(timeout_ms) = self.failover_timeout_ms {
+            plan.cluster.timing.failover_timeout_ms = timeout_ms;
+        }
         plan
     }
 }
@@ -333,6 +348,7 @@ impl fmt::Display for Exploration {
         write!(f, "{layout}, {}", self.mode)?;
         self.shapes.iter().try_for_each(|shape| write!(f, ", {shape}"))?;
         write!(f, ": ")?;
+        self.blip.iter().try_for_each(|blip| write!(f, "{blip}, "))?;
         for Step { name, on, power_failure, .. } in &self.steps {
             let on = on.map_or(String::new(), |on| format!(" ({on:?})").to_lowercase());
             write!(f, "{name}{on}{}, ", power_failure.map_or("", |_| " in a power failure"))?;
@@ -409,6 +425,24 @@ pub(super) mod duration_text {
     ) -> Result<Option<Duration>, D::Error> {
         parse_duration(&String::deserialize(from)?).map(Some).map_err(D::Error::custom)
     }
+
+    /// The same for a key that cannot be left out.
+    pub(in crate::explore) mod required {
+        use super::{Deserialize, Deserializer, Duration, Error, Serializer, parse_duration};
+
+        pub(in crate::explore) fn serialize<S: Serializer>(
+            span: &Duration,
+            to: S,
+        ) -> Result<S::Ok, S::Error> {
+            super::serialize(&Some(*span), to)
+        }
+
+        pub(in crate::explore) fn deserialize<'de, D: Deserializer<'de>>(
+            from: D,
+        ) -> Result<Duration, D::Error> {
+            parse_duration(&String::deserialize(from)?).map_err(D::Error::custom)
+        }
+    }
 }
 
 #[cfg(test)]
@@ -480,6 +514,17 @@ mod tests {
         let crashes =
             plans.iter().filter(|it| catalog.named(&it.faults[0]).kind == FaultKind::Crash);
         assert!((120..180).contains(&crashes.count()));
+    }
+
+    #[test]
+    fn every_seed_has_a_blip_and_a_long_one_never_singles_out_the_primary() {
+        let catalog = catalog();
+        let plans = (1..=300).map(|seed| Exploration::draw(seed, &Choice::default(), &catalog));
+        let blips = plans.map(|plan| plan.blip.unwrap());
+        let long =
+            blips.filter(|it| it.lasts >= Timing::default().failover_timeout()).collect_vec();
+        assert!((120..180).contains(&long.len()), "{}", long.len());
+        assert!(long.iter().all(|it| matches!(it.on, None | Some(Place::Standbys))));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use pg_replica_protocol::ids::NodeId;
 use sim::report::Violation;
 
 use super::action::{Effect, FaultKind};
+use super::blip::Blip;
 use super::status::Promise;
 use crate::transactions::History;
 
@@ -36,6 +37,22 @@ impl Span {
         let common = |it: &Self| Self { from: it.from.max(self.from), to: it.to.min(self.to) };
         spans.iter().map(|span| common(span).length()).sum()
     }
+}
+
+/// What the cluster did about a blip.
+#[derive(Clone, Debug)]
+pub struct BlipOutcome {
+    pub blip: Blip,
+    /// From the beginning of the blip until the cluster had healed.
+    pub span: Span,
+    /// How many epochs began.
+    pub elections: u64,
+    /// The members whose PostgreSQL ended.
+    pub ended_servers: Vec<NodeId>,
+    /// The members on which a session could not commit the transaction that it had begun before.
+    pub lost_sessions: Vec<NodeId>,
+    /// Whether a router closed a session, or aborted a transaction.
+    pub has_disrupted_routers: bool,
 }
 
 /// What the actions did to the cluster before the first fault.
@@ -66,6 +83,8 @@ pub struct Round {
     pub promise: Promise,
     /// How long R1 allows writes to stop.
     pub limit: Duration,
+    /// Whether the primary keeps running under this fault, but cannot serve.
+    pub only_hangs: bool,
     /// Whether only new sessions fail under this fault.
     pub spares_open_sessions: bool,
     /// Whether the primary at its end was the same as before.
@@ -105,6 +124,8 @@ pub struct Usage {
 /// Everything that was observed in a run.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
+    /// The cluster's `failover_timeout_ms`.
+    pub failover_timeout: Duration,
     /// What may follow from the plan's actions.
     pub effects: BTreeSet<Effect>,
     /// Whether an action or a fault can make a base backup necessary.
@@ -125,6 +146,7 @@ pub struct Record {
     pub trouble: Option<String>,
     /// The drawn actions that an earlier action had made impossible.
     pub impossible: Vec<String>,
+    pub blip: Option<BlipOutcome>,
     /// What happened before the first fault.
     pub prelude: Prelude,
     pub rounds: Vec<Round>,

@@ -58,6 +58,12 @@ impl RoutedClients {
         Ok(Self { tasks: tasks.collect(), history })
     }
 
+    /// Whether any client has had to reconnect so far, or has got an error from a router.
+    pub(crate) fn were_disrupted(&self) -> bool {
+        let history = self.history.lock();
+        history.sessions > self.tasks.len() as u64 || history.interrupted() > 0
+    }
+
     /// Stops the clients, and reads the final lists directly from the primary.
     pub(crate) async fn finish(self, world: &World) -> Result<History, String> {
         for task in self.tasks {

@@ -2,8 +2,10 @@
 //!
 //! The next election may have waited for the lease to expire, or for proof that the primary had
 //! stopped. In both cases, we assume that the lease ended at that election. If the election did not
-//! rely on clocks, the lease expired at most one lease period later. If the primary's epoch ended
-//! while its host was frozen, the lease expired one lease period after the freeze started.
+//! rely on clocks, the lease expired at most one lease period later. If the successor was elected
+//! while the primary's host was frozen, the lease expired one lease period after the freeze
+//! started. A freeze that ended earlier proves nothing, because the primary may have renewed its
+//! lease afterward.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +44,7 @@ pub(super) fn latest_ends(
     let followed = elections.iter().zip(elections.values().skip(1));
     for ((epoch, (elected, primary, _)), (next, _, proof)) in followed {
         let freeze = frozen.iter().find(|f| {
-            let outlasted = f.until >= f.since + lease && *next <= f.until + lease;
+            let outlasted = f.until >= f.since + lease && *next <= f.until;
             f.node == *primary && (*elected..=*next).contains(&f.since) && outlasted
         });
         let end = match (freeze, proof) {
@@ -98,6 +100,8 @@ mod tests {
         let shortly = FrozenHost { until: ms(12_500), ..freeze };
         let without = latest_ends(&elections, &[shortly], ms(2_000), ms(300));
         assert_eq!(without[&Epoch(3)], ms(20_300), "it renewed its lease after that");
+        let blip = FrozenHost { until: ms(19_000), ..freeze };
+        assert_eq!(latest_ends(&elections, &[blip], ms(2_000), ms(300)), without);
         let origin = TimelineOrigin { timeline: Timeline(1), epoch: Epoch(1), start_lsn: Lsn(0) };
         let late = |at, number| Acknowledged {
             at: ms(at),

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::RaftView;
 use pg_replica_protocol::ids::{Epoch, Lsn, Term};
-use sim::invariants::{GUARD_WAKES_WITHIN, Oracle, Promise, RequestAnswer};
+use sim::invariants::{Oracle, RequestAnswer};
 use sim::record::facts::{Acknowledged, Fact, FactSink, Row};
 use sim::record::plan_time::PlanTime;
 use sim::report::{Measured, Violation};
@@ -30,7 +30,7 @@ use crate::cluster_under_test::node::raft_history::{self, AppliedEntry, RaftHist
 use crate::slack;
 use crate::topology::link_kind;
 use crate::world::evidence::{
-    Evidence, FinalRows, FrozenHost, LeaderReport, RowsRead, correct_delayed_answers,
+    Evidence, FinalRows, LeaderReport, RowsRead, correct_delayed_answers,
 };
 use crate::world::{LABORATORY, World};
 
@@ -106,8 +106,8 @@ impl EndedRun<'_> {
         self.add_servers(&mut events, longest);
         self.add_members_and_requests(&mut events, &newest);
         let clock = Arc::new(Mutex::new(Duration::ZERO));
-        let (promise, time) = (Promise { commit_fence: true }, clock.clone());
-        let oracle = Oracle::new(promise, move || *time.lock());
+        let time = clock.clone();
+        let oracle = Oracle::new(move || *time.lock());
         events.0.sort_by_key(|(at, _)| *at);
         for (at, tell) in events.0 {
             *clock.lock() = at;
@@ -151,13 +151,6 @@ impl EndedRun<'_> {
             let at = first.map_or(primary.promoted_at, |ack| ack.at.min(primary.promoted_at));
             if let Some(fact) = primary.promotion() {
                 events.add(at, |oracle| oracle.fact(fact));
-            }
-        }
-        for &FrozenHost { node, since, until } in &self.evidence.frozen {
-            // The thaw is repeated for as long as the guard on a real host may take to wake up.
-            let times = (0..).map(|count| until + GUARD_WAKES_WITHIN * count);
-            for at in times.take_while(|at| *at < until + slack::GUARD_WAKES) {
-                events.add(at, move |oracle| oracle.thawed(node, since, false));
             }
         }
         for ack in self.acknowledged.iter().cloned() {

@@ -197,6 +197,9 @@ impl FaultInjector for World {
 
     fn set_link(&self, from: Endpoint, to: Endpoint, fault: LinkFault) {
         let fault = topology::link_fault(fault);
+        if fault.kbit.is_some() {
+            self.check("lower the MTU", self.lab.switch.use_small_packets());
+        }
         self.lab.switch.faults.lock().links.insert((address(from), address(to)), fault);
     }
 

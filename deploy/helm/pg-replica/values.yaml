@@ -16,8 +16,8 @@ membersWereRemoved: false
 mode: quorum-sync
 # With quorum-sync, keep accepting writes while no standby is available. See docs/promises/guarantees.md.
 allowSingleCopy: false
-# How long a primary can keep accepting writes after losing contact with the other members.
-leaseMs: 2000
+# The longest pause or network interruption that the cluster rides out without a failover.
+failoverTimeoutMs: 2000
 # PostgreSQL parameters, such as `shared_buffers: 1GB`.
 parameters: {}
 # pg_hba.conf entries. They are followed by a rule that allows password authentication from any address.

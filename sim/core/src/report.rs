@@ -39,7 +39,7 @@ impl Violation {
     /// Whether this violates an invariant other than the two that promise progress.
     #[must_use]
     pub fn concerns_safety(&self) -> bool {
-        self.invariant.starts_with('I') && !["I9", "I13"].contains(&&*self.invariant)
+        self.invariant.starts_with('I') && !["I9", "I13", "I15"].contains(&&*self.invariant)
     }
 }
 

@@ -155,6 +155,9 @@ fn unsupported_by_turmoil(fault: &Fault) -> Option<&'static str> {
         Fault::Link { flaw: LinkFlaw::Loss { .. }, .. } => {
             Some("turmoil does not repeat lost segments, so every connection would hang")
         }
+        Fault::Link { flaw: LinkFlaw::Bandwidth { .. }, .. } => {
+            Some("turmoil's links have no bandwidth")
+        }
         Fault::Link { links: Links::OneWay { .. }, .. } => {
             Some("turmoil delays both directions of a link")
         }

@@ -189,9 +189,6 @@ fn lease_look(lease: LeasePhase) -> Option<Look> {
     let (class, label) = match lease {
         LeasePhase::None => return None,
         LeasePhase::Held => ("lease-own", "the lease allows writes (own clock)"),
-        LeasePhase::Margin => {
-            ("lease-margin", "the lease is about to end: no more writes (own clock)")
-        }
         LeasePhase::Over => ("lease-over", "the lease has ended (own clock)"),
     };
     Some(Look { class, label: label.into() })

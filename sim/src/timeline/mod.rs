@@ -118,13 +118,11 @@ fn conditions(plan: &Plan) -> String {
         0 => String::new(),
         number => format!(" and {}", counted(number, "witness", "witnesses")),
     };
-    let fence = if cluster.commit_fence { "with" } else { "without" };
     let mutant = plan
         .mutant
         .map_or_else(String::new, |mutant| format!(", with the mutant {}", mutant_name(mutant)));
     format!(
-        "{}{witnesses}, {}, {fence} commit fence; {}, {}; {} in {}{mutant}; plan hash \
-         {:016x}",
+        "{}{witnesses}, {}; {}, {}; {} in {}{mutant}; plan hash {:016x}",
         counted(cluster.nodes, "data member", "data members"),
         cluster.mode,
         counted(workload.writers.into(), "writer", "writers"),
@@ -162,7 +160,6 @@ fn legend() -> String {
         ("still", "frozen or hanging"),
         ("off", "not running"),
         ("lease-own", "lease, own clock"),
-        ("lease-margin", "lease about to end"),
         ("lease-true", "lease, true time"),
         ("willing", "server accepts writes"),
         ("waiting", "commits wait"),

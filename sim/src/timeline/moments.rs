@@ -89,10 +89,12 @@ fn roles(recording: &Recording, node: NodeId, moments: &mut Vec<Moment>) {
                 let epoch = state.epoch.0;
                 add(format!("A majority elects {node} as the new primary (epoch {epoch})"), 1);
             }
-            let lease_ends = matches!(state.lease, LeasePhase::Margin | LeasePhase::Over);
             if state.role == Some(Role::Fencing) {
-                let why = if lease_ends { "cannot renew its lease and " } else { "" };
-                add(format!("The old primary {node} {why}stops its PostgreSQL (fencing)"), 1);
+                let what = match state.lease {
+                    LeasePhase::Over => "cannot renew its lease, so its clients wait",
+                    LeasePhase::Held | LeasePhase::None => "stops its PostgreSQL",
+                };
+                add(format!("The primary {node} {what} (fencing)"), 1);
             }
             if state.role == Some(Role::Rejoining) {
                 add(format!("{node} synchronizes its data with the new primary"), 3);

@@ -37,6 +37,6 @@ fn clients_detect_a_lost_acknowledged_row() {
 
 #[test]
 fn clients_detect_two_writers() {
-    let by = [" times by ", ", when only 3 epochs had acknowledged commits"];
-    assert_noticed("promote-without-lease", &by);
+    let by = [" times by ", " epochs had acknowledged commits"];
+    assert_noticed("commit-fence-never-checks", &by);
 }

@@ -57,7 +57,8 @@ fn the_same_seed_delivers_in_the_same_order_and_another_does_not() {
     let request = |seed| {
         simulate(seed, async |fabric| {
             let arrivals = Arrivals::default();
-            let fault = LinkFault { loss: 0.2, jitter: ms(5), duplicate: 0.2, extra: ms(1) };
+            let fault =
+                LinkFault { loss: 0.2, jitter: ms(5), duplicate: 0.2, extra: ms(1), kbit: None };
             fabric.set_link(ONE, TWO, fault);
             for number in 0..200 {
                 fabric.send(ONE, TWO, Port::Node, record(&arrivals, number));

@@ -66,8 +66,8 @@ fn a_known_issue_does_not_excuse_a_safety_violation() {
     std::fs::create_dir_all(&directory).unwrap();
     std::fs::write(directory.join("saved.toml"), "# Expected failure: at\n").unwrap();
     let arguments = [
-        &["sweep", "scenarios/guard-only/async-guard-only-node-frozen.toml", "--seeds", "1..2"][..],
-        &["--mutant", "guard-never-fires", "--no-shrink"],
+        &["sweep", "scenarios/async/async-node-frozen.toml", "--seeds", "1..2"][..],
+        &["--mutant", "commit-fence-never-checks", "--no-shrink"],
         &["--known-issues", directory.to_str().unwrap()],
     ];
     assert_eq!(said_by_sim(&arguments.concat()).status.code(), Some(1));

@@ -72,7 +72,7 @@ fn errors_are_one_sentence_with_line_and_column() {
         (event("fault = \"meteor\""), "x.toml:5:9: unknown fault \"meteor\""),
         (freeze.replace("\"1s\"", "1"), "`at` must be a text"),
         (freeze.replace("primary", "sync-standby"), "`sync-standby` does not exist in async mode"),
-        (format!("{freeze}[cluster]\ncommit_fence = false"), "add `overlap = \"reported\"`"),
+        (format!("{freeze}with_clock = true"), "add `overlap = \"reported\"`"),
         (format!("{HEAD}[expect]\nprimary = \"node:9\"\n"), "member 9, which never exists"),
         (format!("{HEAD}[expect]\nviolation = \"I3\"\n"), "only allowed together with a [mutant]"),
         (format!("{HEAD}[mutant]\nname = \"gremlin\"\n"), "unknown mutant"),

@@ -15,7 +15,6 @@ const THREE_MEMBERS: &str = "\
 duration = \"20s\"
 [cluster]
 mode = \"quorum-sync\"
-commit_fence = false
 [workload]
 writers = 2
 readers = 0

@@ -118,5 +118,5 @@ fn settings(config: &Config) -> String {
         }
         Mode::QuorumSync => "mode quorum-sync".into(),
     };
-    format!("{mode}, lease {} ms", config.settings.timing.lease_ms)
+    format!("{mode}, failover timeout {} ms", config.settings.timing.failover_timeout_ms)
 }

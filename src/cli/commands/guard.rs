@@ -1,5 +1,5 @@
-//! `pg_replica guard`: the process that kills PostgreSQL when its lease expires. The code is in
-//! `src/host/guard`.
+//! `pg_replica guard`: the process that kills PostgreSQL if its lease stays expired. The code is
+//! in `src/host/guard`.
 
 use std::path::PathBuf;
 

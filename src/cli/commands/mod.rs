@@ -82,7 +82,7 @@ enum CliCommand {
     /// certificate that it replaces. This command only writes the files. To install them, see
     /// docs/tasks/certificates.md.
     Renew(renew::RenewArgs),
-    /// Kill PostgreSQL when its lease expires. Started automatically by `pg_replica run`.
+    /// Kill PostgreSQL if its lease stays expired. Started automatically by `pg_replica run`.
     #[command(hide = true)]
     Guard(guard::GuardArgs),
     /// Turn an existing PostgreSQL service into a member of a cluster. Started automatically by the

@@ -158,17 +158,13 @@ pub struct SettingsConfig {
 #[serde(remote = "Timing", default = "Timing::default")]
 struct TimingConfig {
     #[serde(deserialize_with = "value::millis")]
+    failover_timeout_ms: u64,
+    #[serde(deserialize_with = "value::millis")]
     lease_ms: u64,
     #[serde(deserialize_with = "value::millis")]
     heartbeat_ms: u64,
-    #[serde(deserialize_with = "value::millis")]
-    suspect_ms: u64,
     #[serde(deserialize_with = "value::ppm")]
     clock_rate_ppm: u64,
-    #[serde(deserialize_with = "value::millis")]
-    fence_margin_ms: u64,
-    #[serde(deserialize_with = "value::millis")]
-    guard_margin_ms: u64,
     #[serde(deserialize_with = "value::millis")]
     restart_ms: u64,
     #[serde(deserialize_with = "value::millis")]

@@ -69,9 +69,9 @@ pub(crate) struct BecomeMemberArgs {
     /// Port for connections between members. All members must use the same port.
     #[arg(long, value_name = "PORT")]
     pub(super) raft_port: u16,
-    /// How long an isolated primary may keep accepting writes.
+    /// Longest pause that the cluster rides out without a failover.
     #[arg(long, value_name = "MS")]
-    pub(super) lease_ms: u64,
+    pub(super) failover_timeout_ms: u64,
     /// Whether commits wait for standbys: async or quorum-sync.
     #[arg(long)]
     pub(super) mode: String,
@@ -207,7 +207,7 @@ impl BecomeMemberArgs {
         config.postgres.bin_dir = self.in_container.is_none().then(|| self.bin_dir.clone());
         config.settings.mode = self.mode.parse().map_err(|why| anyhow!("{mode}: {why}"))?;
         config.settings.allow_single_copy = self.allow_single_copy;
-        config.settings.timing.lease_ms = self.lease_ms;
+        config.settings.timing.failover_timeout_ms = self.failover_timeout_ms;
         Ok(format!(
             "# Generated from {}. This file now takes precedence.\n# `pg_replica init` writes a \
              file with all keys and their descriptions.\n{}",
@@ -302,7 +302,7 @@ mod tests {
             peers: ["db1", "db2", "fd00::3"].map(str::to_owned).into(),
             secret_file: "/secret".into(),
             raft_port: 7401,
-            lease_ms: 3000,
+            failover_timeout_ms: 3000,
             mode: "quorum-sync".into(),
             allow_single_copy: true,
             bootstrap: false,
@@ -320,7 +320,7 @@ mod tests {
         state_dir = "/v/own/state"
         postgres.data_dir = "/v/main"
         postgres.listen = "db2, localhost"
-        settings = { mode = "quorum-sync", allow_single_copy = true, lease_ms = 3000 }
+        settings = { mode = "quorum-sync", allow_single_copy = true, failover_timeout_ms = 3000 }
     "#;
     const INITIAL_MEMBER: &str = r#"
         member = 2

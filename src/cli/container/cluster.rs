@@ -28,7 +28,7 @@ use super::{CliError, LocalServer, SOCKET_DIRECTORY, failed, log, replacement};
 pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError> {
     let (members, node) = wait_until_listed(environment)?;
     let secret = secret(environment)?;
-    let lease_ms = lease_ms(environment)?;
+    let failover_timeout_ms = failover_timeout_ms(environment)?;
     priority::lower_programs();
     check_parent(&server.data)?;
     let config = container_keys(&server.options, server.wal_parent.as_deref())?;
@@ -70,7 +70,7 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
         peers: members,
         secret_file: String::new(),
         raft_port: PEERS_PORT,
-        lease_ms,
+        failover_timeout_ms,
         mode: environment.text_or("CLUSTER_MODE", Mode::default().name())?,
         allow_single_copy: environment.is_true("CLUSTER_ALLOW_SINGLE_COPY")?,
         bootstrap: is_first_primary,
@@ -130,14 +130,16 @@ fn check_for_backups(volume: Volume, environment: &Environment) -> Result<(), Cl
     Err(CliError::usage(format!("refusing to create an empty cluster, because {why}\n{HINT}")))
 }
 
-fn lease_ms(environment: &Environment) -> Result<u64, CliError> {
-    let Some(text) = environment.text("CLUSTER_LEASE_MS")? else {
-        return Ok(Timing::default().lease_ms);
+fn failover_timeout_ms(environment: &Environment) -> Result<u64, CliError> {
+    let Some(text) = environment.text("CLUSTER_FAILOVER_TIMEOUT_MS")? else {
+        return Ok(Timing::default().failover_timeout_ms);
     };
-    let wrong = |why: &str| CliError::usage(format!("CLUSTER_LEASE_MS={text}: {why}"));
-    let lease_ms = text.parse().map_err(|_| wrong("expected milliseconds, such as 5000"))?;
-    Timing { lease_ms, ..Timing::default() }.check().map_err(|error| wrong(&error.why))?;
-    Ok(lease_ms)
+    let wrong = |why: &str| CliError::usage(format!("CLUSTER_FAILOVER_TIMEOUT_MS={text}: {why}"));
+    let failover_timeout_ms =
+        text.parse().map_err(|_| wrong("expected milliseconds, such as 5000"))?;
+    let timing = Timing { failover_timeout_ms, ..Timing::default() };
+    timing.check().map_err(|error| wrong(&error.why))?;
+    Ok(failover_timeout_ms)
 }
 
 /// Returns the member hosts and this member's number. A host list that is read from a file can

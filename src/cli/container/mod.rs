@@ -87,7 +87,7 @@ Environment variables (append _FILE to a name to read the value from a file):
   POSTGRES_INITDB_WALDIR, PGDATA
                   as in the official PostgreSQL image
   CLUSTER_MEMBERS, CLUSTER_SECRET, CLUSTER_MEMBER, CLUSTER_MODE, CLUSTER_ALLOW_SINGLE_COPY,
-  CLUSTER_LEASE_MS
+  CLUSTER_FAILOVER_TIMEOUT_MS
                   a cluster with automatic failover
   CLUSTER_RESTORE, CLUSTER_RESTORE_FROM, CLUSTER_RESTORE_STANZA, CLUSTER_RESTORE_NO_BACKUPS
                   a new cluster restored from a backup

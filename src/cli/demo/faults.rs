@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use pg_replica_host::postgres::{KillReason, kill_server_blocking};
+use pg_replica_protocol::control::Timing;
 use pg_replica_protocol::ids::NodeId;
 use rustix::process::Signal;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::nodes::{DATA, DemoCluster};
+use super::poller::Polled;
 use super::processes::signal_member;
 use super::writer::{OUTAGE_MIN, WriteResults};
 
@@ -16,12 +18,17 @@ use super::writer::{OUTAGE_MIN, WriteResults};
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// If no outage starts within this time, we conclude that the fault did not affect the clients.
 const OUTAGE_WAIT: Duration = Duration::from_secs(4);
+/// How long a blip lasts. This is half of the default `failover_timeout_ms`, which leaves a margin
+/// in case the host is busy and the primary resumes late.
+const BLIP: Duration = Duration::from_secs(1);
 
-/// An action against the primary, triggered by a key press.
+/// An action against the primary, triggered by a key press. The legend lists the keys in this
+/// order, so the first one must always cause a failover to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub(super) enum DemoFault {
-    KillPostgres,
     KillMachine,
+    Blip,
+    KillPostgres,
     Freeze,
     CutOff,
     FillDisk,
@@ -31,8 +38,9 @@ pub(super) enum DemoFault {
 impl DemoFault {
     pub(super) fn key(self) -> char {
         match self {
-            Self::KillPostgres => 'k',
-            Self::KillMachine => 'm',
+            Self::KillMachine => 'k',
+            Self::Blip => 'b',
+            Self::KillPostgres => 'p',
             Self::Freeze => 'f',
             Self::CutOff => 'c',
             Self::FillDisk => 'd',
@@ -43,8 +51,9 @@ impl DemoFault {
     /// The key's label in the legend at the bottom of the screen.
     pub(super) fn label(self) -> &'static str {
         match self {
-            Self::KillPostgres => "kill the primary's PostgreSQL",
-            Self::KillMachine => "kill all its processes",
+            Self::KillMachine => "kill the primary",
+            Self::Blip => "pause it briefly",
+            Self::KillPostgres => "kill only its PostgreSQL",
             Self::Freeze => "freeze the primary",
             Self::CutOff => "cut the primary's network",
             Self::FillDisk => "fill the primary's disk",
@@ -54,10 +63,11 @@ impl DemoFault {
 
     fn description(self, node: &str) -> String {
         match self {
-            Self::KillPostgres => format!("You killed PostgreSQL on the primary {node}."),
             Self::KillMachine => {
                 format!("You killed PostgreSQL, pg_replica and the guard on the primary {node}.")
             }
+            Self::Blip => format!("You paused the primary {node} for {} s.", BLIP.as_secs()),
+            Self::KillPostgres => format!("You killed PostgreSQL on the primary {node}."),
             Self::Freeze => format!("You froze all processes on the primary {node}."),
             Self::CutOff => format!("You cut the primary {node} off from the network."),
             Self::FillDisk => format!("You filled the disk on the primary {node}."),
@@ -70,13 +80,27 @@ impl DemoFault {
         matches!(self, Self::Freeze | Self::CutOff | Self::FillDisk)
     }
 
+    /// Whether the primary merely falls silent, so that the other members cannot tell whether it
+    /// will come back.
+    fn is_silent(self) -> bool {
+        matches!(self, Self::Blip | Self::Freeze | Self::CutOff)
+    }
+
     /// Injects the fault, or undoes it if `active` is false. Only persistent faults can be undone.
     async fn set(self, cluster: &DemoCluster, member: usize, active: bool) -> Result<()> {
         let directory = cluster.directory_of(member);
         let data = directory.join(DATA);
         match self {
-            Self::KillPostgres => drop(kill_server_blocking(&data, KillReason::SimulatedCrash)),
             Self::KillMachine => signal_member(&directory, &data, Signal::KILL),
+            Self::Blip => {
+                signal_member(&directory, &data, Signal::STOP);
+                // Resume in the background, so that the screen is redrawn during the blip.
+                drop(tokio::spawn(async move {
+                    sleep(BLIP).await;
+                    signal_member(&directory, &data, Signal::CONT);
+                }));
+            }
+            Self::KillPostgres => drop(kill_server_blocking(&data, KillReason::SimulatedCrash)),
             Self::Freeze if active => signal_member(&directory, &data, Signal::STOP),
             Self::Freeze => signal_member(&directory, &data, Signal::CONT),
             Self::CutOff => cluster.lab()?.set_link(member, !active)?,
@@ -94,6 +118,7 @@ pub(super) struct Experiment {
     node: String,
     member: usize,
     started: Instant,
+    epoch_before: Option<u64>,
     outages_before: usize,
     errors_before: u64,
     undone: bool,
@@ -107,11 +132,11 @@ impl Experiment {
     pub(super) async fn begin(
         fault: DemoFault,
         cluster: &DemoCluster,
-        primary: Option<&str>,
+        polled: &Polled,
         results: &WriteResults,
     ) -> Result<Self> {
         let is_writable = results.acknowledged > 0 && results.since_last < OUTAGE_MIN;
-        let node = match primary {
+        let node = match polled.primary() {
             Some(primary) if is_writable => primary,
             _ => bail!("Wait until the clients can write."),
         };
@@ -127,6 +152,7 @@ impl Experiment {
             node: node.to_owned(),
             member,
             started,
+            epoch_before: polled.epoch(),
             outages_before: results.outages.len(),
             errors_before: results.errors,
             undone: !fault.is_persistent(),
@@ -137,6 +163,11 @@ impl Experiment {
     /// Whether the fault is still in effect.
     pub(super) fn can_be_undone(&self) -> bool {
         !self.undone
+    }
+
+    /// Whether the outcome has been recorded.
+    pub(super) fn is_concluded(&self) -> bool {
+        self.outcome.is_some()
     }
 
     pub(super) async fn undo(&mut self, cluster: &DemoCluster) -> Result<()> {
@@ -157,12 +188,7 @@ impl Experiment {
     }
 
     /// Records the outcome. `lost` is the number of acknowledged rows that are now missing.
-    pub(super) fn conclude(
-        &mut self,
-        results: &WriteResults,
-        primary: Option<&str>,
-        lost: Result<u64>,
-    ) {
+    pub(super) fn conclude(&mut self, results: &WriteResults, polled: &Polled, lost: Result<u64>) {
         let outages = results.outages.get(self.outages_before..).unwrap_or_default();
         let total: Duration = outages.iter().sum();
         let time = if outages.is_empty() {
@@ -173,8 +199,9 @@ impl Experiment {
         } else {
             format!("Writes stopped for {:.1} s.", total.as_secs_f64())
         };
-        let who = match primary {
-            Some(primary) if primary == self.node => format!("{primary} is still the primary"),
+        let who = match polled.primary() {
+            Some(_) if polled.epoch() == self.epoch_before => "There was no failover".into(),
+            Some(primary) if primary == self.node => format!("{primary} was re-elected"),
             Some(primary) => format!("{primary} is the new primary"),
             None => "There is currently no primary".into(),
         };
@@ -208,6 +235,12 @@ impl Experiment {
             ),
             (false, _) => format!("{outcome} Press u to undo it."),
         };
-        format!("{} {outcome}", self.fault.description(&self.node))
+        let mut text = self.fault.description(&self.node);
+        if self.fault.is_silent() {
+            let timeout = Timing::default().failover_timeout().as_secs();
+            text +=
+                &format!(" The cluster rides out {timeout} s of silence (failover_timeout_ms).");
+        }
+        format!("{text} {outcome}")
     }
 }

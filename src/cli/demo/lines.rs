@@ -121,10 +121,10 @@ fn hints(cluster: &DemoCluster, status: &Status) -> String {
          Try this in another terminal:\n\n\
          # Connect through the router; the session survives the commands below\n\
          psql '{url}'\n\
-         # Kill PostgreSQL on the primary {primary}\n\
-         kill -9 $(head -1 {directory}/state/data/postmaster.pid)\n\
-         # Kill all of {primary}'s processes; the demo restarts them after 5 s\n\
+         # Kill the primary {primary} to cause a failover; the demo restarts it after 5 s\n\
          pkill -9 -f {directory}/\n\
+         # Kill only PostgreSQL on {primary}\n\
+         kill -9 $(head -1 {directory}/state/data/postmaster.pid)\n\
          # Make another member the primary\n\
          {program} switchover --yes --api {api} --token-file {token}\n\
          # Check whether n2 can take over\n\

@@ -48,7 +48,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITERS: u32 = 4;
 
 /// The arguments of `pg_replica demo`.
-#[derive(Clone, Copy, clap::Args)]
+#[derive(Clone, clap::Args)]
 pub(crate) struct DemoArgs {
     /// Stop after writing for N seconds, and fail if any acknowledged row is missing.
     #[arg(long, value_name = "N")]
@@ -63,11 +63,21 @@ pub(crate) struct DemoArgs {
     /// Print the final results (acknowledged rows, lost rows and outages) as JSON.
     #[arg(long, requires = "seconds")]
     json: bool,
+    /// For tests, which have no terminal: press these keys one at a time, print each outcome, and
+    /// then stop.
+    #[arg(long, hide = true, value_name = "KEYS", value_delimiter = ',', requires = "seconds")]
+    press: Vec<char>,
 }
 
 impl Default for DemoArgs {
     fn default() -> Self {
-        Self { seconds: None, mode: Mode::default(), writers: WRITERS, json: false }
+        Self {
+            seconds: None,
+            mode: Mode::default(),
+            writers: WRITERS,
+            json: false,
+            press: Vec::new(),
+        }
     }
 }
 
@@ -83,7 +93,7 @@ async fn run(options: DemoArgs) -> Result<()> {
     let mut hang_up = signal(SignalKind::hangup()).context("could not handle SIGHUP")?;
     let in_terminal = screen::is_usable() && !options.json && options.writers > 0;
     let mut cluster = DemoCluster::start(options.mode, in_terminal)?;
-    let mut demo = DemoRun::new(&cluster, options);
+    let mut demo = DemoRun::new(&cluster, options.clone());
     let result = tokio::select! {
         result = demo.run(&mut cluster, in_terminal) => result,
         _ = interrupt.recv() => Ok(()),
@@ -109,6 +119,8 @@ struct DemoRun {
     chart: Chart,
     outages_drawn: usize,
     experiment: Option<Experiment>,
+    /// How many of the keys in `--press` have had their outcome printed.
+    keys_finished: usize,
     /// The total number of rows lost in earlier faults.
     lost_before: u64,
     /// Why the last key press was rejected. Empty if it was accepted.
@@ -125,6 +137,7 @@ impl DemoRun {
             chart: Chart::default(),
             outages_drawn: 0,
             experiment: None,
+            keys_finished: 0,
             lost_before: 0,
             refusal: String::new(),
         }
@@ -143,7 +156,10 @@ impl DemoRun {
             let results = self.writers.as_ref().map(Writers::results);
             let Some(terminal) = &mut terminal else {
                 lines.print_changes(cluster, polled.status.as_ref(), results.as_ref());
-                if self.is_time_up() {
+                if let Some(results) = &results {
+                    self.press_given_keys(cluster, &polled, results).await;
+                }
+                if self.is_time_up() || self.has_pressed_given_keys() {
                     return Ok(());
                 }
                 sleep(INTERVAL).await;
@@ -210,10 +226,34 @@ impl DemoRun {
         }
         let Some(&fault) = fault else { return };
         self.writers.iter().for_each(Writers::begin_experiment);
-        match Experiment::begin(fault, cluster, polled.primary(), results).await {
+        match Experiment::begin(fault, cluster, polled, results).await {
             Ok(experiment) => self.experiment = Some(experiment),
             Err(error) => self.refusal = format!("{error:#}"),
         }
+    }
+
+    /// Presses the next key in `--press`, or prints its outcome once that is available. A key that
+    /// is rejected because the clients cannot write yet is pressed again on the next call.
+    async fn press_given_keys(
+        &mut self,
+        cluster: &DemoCluster,
+        polled: &Polled,
+        results: &WriteResults,
+    ) {
+        let Some(&key) = self.options.press.get(self.keys_finished) else { return };
+        if self.experiment.is_none() {
+            self.press(key, cluster, polled, results).await;
+            return;
+        }
+        self.conclude(results, polled).await;
+        if let Some(last) = self.experiment.take_if(|last| last.is_concluded()) {
+            screen::print_line(&last.text(results, polled.primary()));
+            self.keys_finished += 1;
+        }
+    }
+
+    fn has_pressed_given_keys(&self) -> bool {
+        !self.options.press.is_empty() && self.keys_finished == self.options.press.len()
     }
 
     /// Checks for lost rows once writes have resumed after a fault.
@@ -228,7 +268,7 @@ impl DemoRun {
             .count_lost()
             .await
             .map(|total| total.saturating_sub(std::mem::replace(&mut self.lost_before, total)));
-        last.conclude(results, polled.primary(), lost);
+        last.conclude(results, polled, lost);
     }
 
     fn draw(
@@ -247,7 +287,7 @@ impl DemoRun {
         }
         let experiment = self.experiment.as_ref().map(|last| last.text(results, polled.primary()));
         let experiment = experiment.unwrap_or_default();
-        let start = "Press a key to break the primary, and watch what happens.";
+        let start = "Press k to kill the primary, and watch a standby take over.";
         let message = match (self.refusal.is_empty(), experiment.is_empty()) {
             (false, _) => &self.refusal,
             (true, false) => &experiment,

@@ -33,6 +33,10 @@ impl Polled {
     pub(super) fn primary(&self) -> Option<&str> {
         self.status.as_ref()?.primary.as_deref()
     }
+
+    pub(super) fn epoch(&self) -> Option<u64> {
+        self.status.as_ref().map(|status| status.epoch)
+    }
 }
 
 pub(super) struct Poller {

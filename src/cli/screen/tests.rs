@@ -66,8 +66,8 @@ fn drawn(width: u16, height: u16, status: Option<&Status>) -> TestBackend {
         message: "You killed PostgreSQL, pg_replica and the guard on the primary n1. Writes \
                   stopped for 0.7 s. n2 is the new primary, and no acknowledged rows were lost.",
         keys: &[
-            ('k', "kill the primary's PostgreSQL".into()),
-            ('m', "kill all its processes".into()),
+            ('k', "kill the primary".into()),
+            ('b', "pause it briefly".into()),
             ('f', "freeze the primary".into()),
             ('c', "cut the primary's network".into()),
             ('s', "switch over".into()),

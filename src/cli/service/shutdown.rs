@@ -81,11 +81,12 @@ fn end_of_input() -> Receiver<Infallible> {
 ///
 /// A primary switches over to a standby. If every standby is ineligible or is also shutting down,
 /// the primary runs a checkpoint instead. This leaves little work for the shutdown checkpoint,
-/// which must finish before the lease expires.
+/// during which the lease is no longer renewed.
 ///
 /// The other members wait for a primary that is shutting down. Suppose that n1 (the primary), n2
-/// and n3 are stopped together. If n2 and n3 exited immediately, n1 could not renew its lease, and
-/// would be fenced in the middle of its checkpoint.
+/// and n3 are stopped together. If n2 and n3 exited immediately, n1 could not renew its lease. Its
+/// sessions would block, and PostgreSQL would be killed if the checkpoint outlasted
+/// `unresponsive_ms`.
 pub(super) async fn prepare(
     board: &StatusBoard,
     backend: &dyn Backend,
@@ -301,8 +302,8 @@ pub(super) async fn stop_postgres(postgres: &OsPostgres, limit: Duration) {
             if observed.is_ok_and(|observed| observed.process == Process::Down { clean: false }) {
                 // The main loop has exited, so nothing renews the lease during the shutdown.
                 tracing::warn!(
-                    "the guard killed PostgreSQL because the lease expired before the shutdown \
-                     checkpoint completed"
+                    "the guard killed PostgreSQL because the shutdown checkpoint did not complete \
+                     within unresponsive_ms after the lease expired"
                 );
             }
             return;

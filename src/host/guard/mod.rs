@@ -1,5 +1,5 @@
-//! The guard is a separate process that acts as a backstop. If the lease expires and the node has
-//! not stopped PostgreSQL, the guard kills the server.
+//! The guard is a separate process that acts as a backstop. If the lease has not been renewed for
+//! `unresponsive_ms` and the node has not stopped PostgreSQL, the guard kills the server.
 //!
 //! This file contains the client that runs in the node. It starts the guard on demand, and talks to
 //! the guard over a Unix socket in the node's directory. The guard survives a node crash, so the

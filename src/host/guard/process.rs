@@ -275,7 +275,8 @@ impl GuardProcess {
             let epoch = armed.epoch;
             let data = self.plan.data.display();
             log(&format!(
-                "the lease for {epoch} has expired; killed {ended} PostgreSQL processes in {data}"
+                "the lease for {epoch} was not renewed; killed {ended} PostgreSQL processes in \
+                 {data}"
             ));
         }
         if let Some(watchdog) = &mut self.watchdog {

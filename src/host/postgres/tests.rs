@@ -49,10 +49,11 @@ fn the_lease_file_begins_as_frozen() {
     let lease = LeaseFile::default();
     let path = lease.create(Some(Epoch(5))).unwrap();
     lease.set_needs_standbys(true).unwrap();
-    lease.extend(Epoch(5), Moment::from_origin(Duration::new(12, 34))).unwrap();
+    let until = Moment::from_origin(Duration::new(12, 34));
+    lease.extend(Epoch(5), until, until + Duration::from_secs(1)).unwrap();
     let bytes = fs::read(&path).unwrap();
     fs::remove_file(path).unwrap();
-    let hex = format!("{:02x}", bytes[..40].iter().format(""));
+    let hex = format!("{:02x}", bytes[..48].iter().format(""));
     assert_eq!(hex, frozen("lease.hex").trim().replace(' ', ""));
 }
 

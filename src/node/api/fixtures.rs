@@ -170,6 +170,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         created_by: seen.created_by,
         checked_upgrade: None,
         may_be_first: false,
+        outlived_epoch: None,
         zone: None,
         process: seen.process,
         role: seen.role,

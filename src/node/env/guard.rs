@@ -1,5 +1,5 @@
-//! The interface to the guard, a separate process that kills PostgreSQL when its lease expires,
-//! even if the node has crashed or hung.
+//! The interface to the guard, a separate process that kills PostgreSQL if its lease is not
+//! renewed for too long, even if the node has crashed or hung.
 
 use std::future::Future;
 

@@ -260,9 +260,10 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// - **Idempotent.**
     fn accept_clients(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Extends the commit fence's lease. PostgreSQL may acknowledge commits until the lease
-    /// expires. The lease is honored only if this server is the primary for `epoch`. Does nothing
-    /// if there is no commit fence.
+    /// Extends the commit fence's lease. PostgreSQL may serve clients until the lease expires.
+    /// After that, its sessions wait for the next lease. New logins wait as well, but are refused
+    /// after `logins_wait_until`. The lease is honored only if this server is the primary for
+    /// `epoch`.
     ///
     /// - **If canceled**, either the old or the new lease is in effect.
     /// - **Idempotent.** Delayed calls are also harmless, because an earlier expiry time is
@@ -271,10 +272,11 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         &self,
         epoch: Epoch,
         until: Moment,
+        logins_wait_until: Moment,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Makes the commit fence refuse commits for the rest of `epoch`, whatever leases follow. This
-    /// never waits for the server or a disk. See [`Observation::final_commit_lsn`].
+    /// Makes the commit fence hold back commits for the rest of `epoch`, whatever leases follow.
+    /// This never waits for the server or a disk. See [`Observation::final_commit_lsn`].
     fn stop_commits(&self, epoch: Epoch);
 
     /// Appends any missing history entries to the event log in the database. This works only on a

@@ -135,6 +135,7 @@ fn subject(event: &ClusterEvent) -> String {
         | ClusterEvent::EpochEnded { .. }
         | ClusterEvent::SingleCopyStarted { .. }
         | ClusterEvent::SingleCopyEnded { .. }
+        | ClusterEvent::FailoverWasAvoidable { .. }
         | ClusterEvent::WritesStopped { .. }
         | ClusterEvent::WritesResumed { .. } => "primary".into(),
         ClusterEvent::MemberAdded { member }

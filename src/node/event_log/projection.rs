@@ -141,6 +141,7 @@ impl Projection for ClusterHistory {
             | ClusterEvent::QuorumForced { .. }
             | ClusterEvent::SingleCopyStarted { .. }
             | ClusterEvent::SingleCopyEnded { .. }
+            | ClusterEvent::FailoverWasAvoidable { .. }
             | ClusterEvent::MemberAdded { .. }
             | ClusterEvent::MemberCaughtUp { .. }
             | ClusterEvent::MemberChanged { .. }

@@ -1,15 +1,21 @@
 //! The client side of the member-to-member transport.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::{SinkExt, StreamExt};
+use bytes::{Bytes, BytesMut};
+use futures_util::future::{Fuse, FusedFuture};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, SinkExt, StreamExt};
 use openraft_rt::{AsyncRuntime, Instant};
 use pg_replica_protocol::ids::{NodeId, StoreId};
+use pg_replica_protocol::rules::Rules;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::codec::Framed;
 
@@ -17,6 +23,7 @@ use crate::env::{NetworkError, Peer};
 
 use super::super::sockets::{Sockets, with_timeout};
 use super::frame::{FramedTls, decode, encode, frames};
+use super::heartbeat_window::HeartbeatWindows;
 use super::tls::{Certificates, Loaded};
 use super::{
     Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, Identity, PeerWarnings, Request,
@@ -31,6 +38,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// If nothing is received for this long while responses are outstanding, the connection is closed.
 /// The peer may have lost power or connectivity.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// After an interruption, TCP waits ever longer before it retransmits, and a full second before it
+/// repeats a lost SYN. A member would then stay silent long after the network had recovered. If an
+/// urgent connection is silent for this long, a replacement is therefore opened alongside it.
+const REPLACE_AFTER: Duration = Duration::from_millis(500);
+/// For the same reason, a further attempt to connect starts this often until one is answered.
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(100);
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,6 +62,7 @@ struct Call {
 pub(super) struct PeerConnection {
     calls: mpsc::Sender<Call>,
     numbers: AtomicU64,
+    heartbeats: HeartbeatWindows,
 }
 
 impl PeerConnection {
@@ -56,11 +70,12 @@ impl PeerConnection {
         dialer: Dialer<S>,
         tls: Certificates,
         lost: Arc<Notify>,
+        is_urgent: bool,
     ) -> Self {
         let (calls, waiting) = mpsc::channel(QUEUED_CALLS_MAX);
-        let caller = ConnectionTask { dialer, tls, waiting, lost };
+        let caller = ConnectionTask { dialer, tls, waiting, lost, is_urgent };
         drop(S::Rt::spawn(caller.run()));
-        Self { calls, numbers: AtomicU64::new(0) }
+        Self { calls, numbers: AtomicU64::new(0), heartbeats: HeartbeatWindows::default() }
     }
 
     /// Whether the connection's task has exited after being idle.
@@ -68,12 +83,22 @@ impl PeerConnection {
         self.calls.is_closed()
     }
 
-    pub(super) async fn call<Rt: AsyncRuntime>(
+    pub(super) async fn call<S: Sockets>(
         &self,
         to: NodeId,
         request: &Request,
         deadline: Duration,
+        rules: Rules,
     ) -> CallResult {
+        let window = self.heartbeats.of(request).filter(|_| rules.limit_heartbeats_in_flight());
+        let called = InstantOf::<S>::now();
+        let _permit = match window {
+            Some(window) => {
+                let entered = S::Rt::timeout(deadline, window.enter()).await;
+                Some(entered.ok().flatten().ok_or(NetworkError::TimedOut(to))?)
+            }
+            None => None,
+        };
         let id = self.numbers.fetch_add(1, Ordering::Relaxed);
         let Ok(frame) = encode(&Envelope { id, body: request }) else {
             return Err(NetworkError::Unreachable(to));
@@ -82,7 +107,7 @@ impl PeerConnection {
         if self.calls.try_send(Call { id, frame, answer }).is_err() {
             return Err(NetworkError::Unreachable(to));
         }
-        match Rt::timeout(deadline, answered).await {
+        match S::Rt::timeout_at(called + deadline, answered).await {
             Ok(Ok(answer)) => answer,
             // The connection failed after the request was sent.
             Ok(Err(_)) | Err(_) => Err(NetworkError::TimedOut(to)),
@@ -114,6 +139,17 @@ impl<S: Sockets> Dialer<S> {
         connected.unwrap_or(Err(NetworkError::Unreachable(self.peer.node)))
     }
 
+    /// Returns the outcome of the first attempt that has one.
+    async fn open_socket(&self) -> io::Result<S::Stream> {
+        let mut attempts = FuturesUnordered::new();
+        loop {
+            attempts.push(self.sockets.connect(&self.peer.address));
+            if let Ok(Some(outcome)) = S::Rt::timeout(ATTEMPT_INTERVAL, attempts.next()).await {
+                return outcome;
+            }
+        }
+    }
+
     fn peer_name(&self) -> String {
         format!("{} at {}", self.peer.node, self.peer.address)
     }
@@ -133,7 +169,7 @@ impl<S: Sockets> Dialer<S> {
                 NetworkError::Unreachable(self.peer.node)
             }
         };
-        let stream = self.sockets.connect(&self.peer.address).await.map_err(unreachable)?;
+        let stream = self.open_socket().await.map_err(unreachable)?;
         let connecting = tls.connect(stream, self.peer.node, &self.identity.cluster);
         let connected = connecting.await.inspect_err(|why| {
             let own = self.identity.node;
@@ -175,6 +211,7 @@ struct ConnectionTask<S: Sockets> {
     tls: Certificates,
     waiting: mpsc::Receiver<Call>,
     lost: Arc<Notify>,
+    is_urgent: bool,
 }
 
 impl<S: Sockets> ConnectionTask<S> {
@@ -213,46 +250,96 @@ impl<S: Sockets> ConnectionTask<S> {
         let mut next = Some(first);
         let opened = InstantOf::<S>::now();
         let mut heard = opened;
+        let mut replacement = pin!(Fuse::terminated());
+        let mut is_sending = false;
         loop {
             if let Some(Call { id, frame, answer }) = next.take() {
                 if pending.is_empty() {
                     heard = InstantOf::<S>::now();
                 }
                 pending.insert(id, answer);
-                let sent = with_timeout::<S::Rt, _>(SILENCE_TIMEOUT, stream.send(frame)).await;
-                if !matches!(sent, Ok(Ok(()))) {
-                    return None;
-                }
+                stream.start_send_unpin(frame).ok()?;
+                is_sending = true;
             }
             pending.retain(|_, answer| !answer.is_closed());
-            let limit = heard + if pending.is_empty() { IDLE_TIMEOUT } else { SILENCE_TIMEOUT };
+            let is_busy = is_sending || !pending.is_empty();
+            let limit = heard + if is_busy { SILENCE_TIMEOUT } else { IDLE_TIMEOUT };
+            if self.is_urgent && is_busy && replacement.is_terminated() {
+                let dialer = &self.dialer;
+                let connect = async move {
+                    S::Rt::sleep_until(heard + REPLACE_AFTER).await;
+                    match dialer.connect(opened_with, false).await {
+                        Ok(stream) => stream,
+                        // The present connection may be the only one that the peer has room for.
+                        Err(_) => std::future::pending().await,
+                    }
+                };
+                replacement.set(connect.fuse());
+            }
             tokio::select! {
                 biased;
-                frame = S::Rt::timeout_at(limit, stream.next()) => {
-                    let Some(Ok(frame)) = frame.ok()? else {
-                        // Ignore short-lived connections. Otherwise, a peer that keeps
-                        // disconnecting could cause a reconnect loop.
-                        if opened.elapsed() > CONNECT_TIMEOUT {
-                            self.lost.notify_one();
+                event = S::Rt::timeout_at(limit, advance::<S>(&mut stream, is_sending)) => {
+                    match event.ok()? {
+                        ConnectionEvent::Sent => is_sending = false,
+                        ConnectionEvent::Received(frame) => {
+                            let Envelope { id, body } = decode(&frame).ok()?;
+                            heard = InstantOf::<S>::now();
+                            replacement.set(Fuse::terminated());
+                            if let Some(answer) = pending.remove(&id) {
+                                let _ = answer.send(Ok(body));
+                            }
                         }
-                        return None;
-                    };
-                    let Ok(Envelope { id, body }) = decode(&frame) else { return None };
-                    heard = InstantOf::<S>::now();
-                    if let Some(answer) = pending.remove(&id) {
-                        let _ = answer.send(Ok(body));
+                        ConnectionEvent::Closed => {
+                            // Ignore short-lived connections. Otherwise, a peer that keeps
+                            // disconnecting could cause a reconnect loop.
+                            if opened.elapsed() > CONNECT_TIMEOUT {
+                                self.lost.notify_one();
+                            }
+                            return None;
+                        }
                     }
                 }
-                call = self.waiting.recv() => {
+                connected = &mut replacement => {
+                    stream = connected;
+                    is_sending = false;
+                    pending.clear();
+                }
+                call = self.waiting.recv(), if !is_sending => {
                     let is_outdated = || !Arc::ptr_eq(opened_with, &self.tls.now());
                     if call.is_none() || (pending.is_empty() && is_outdated()) {
                         return call;
                     }
-                    next = call;
+                    next = call.filter(|call| !call.answer.is_closed());
                 }
             }
         }
     }
+}
+
+/// What has happened on a connection.
+enum ConnectionEvent {
+    /// The operating system has accepted the request.
+    Sent,
+    Received(BytesMut),
+    Closed,
+}
+
+/// Sends and receives at the same time, because a dead link soon fills the send buffer.
+async fn advance<S: Sockets>(
+    stream: &mut FramedTls<S::Stream>,
+    is_sending: bool,
+) -> ConnectionEvent {
+    poll_fn(|context| {
+        if is_sending && let Poll::Ready(sent) = SinkExt::<Bytes>::poll_flush_unpin(stream, context)
+        {
+            return Poll::Ready(sent.map_or(ConnectionEvent::Closed, |()| ConnectionEvent::Sent));
+        }
+        stream.poll_next_unpin(context).map(|frame| match frame {
+            Some(Ok(frame)) => ConnectionEvent::Received(frame),
+            Some(Err(_)) | None => ConnectionEvent::Closed,
+        })
+    })
+    .await
 }
 
 /// Whether the peer's host refused the connection, or closed it during the handshake.

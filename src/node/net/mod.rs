@@ -12,6 +12,7 @@
 
 mod client;
 mod frame;
+mod heartbeat_window;
 pub mod host_names;
 mod server;
 #[cfg(test)]
@@ -29,6 +30,7 @@ use openraft_rt::{AsyncRuntime, Instant};
 use parking_lot::Mutex;
 use pg_replica_protocol::control::Release;
 use pg_replica_protocol::ids::{NodeId, StoreId};
+use pg_replica_protocol::rules::Rules;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, SetOnce, mpsc};
@@ -187,6 +189,7 @@ struct NetworkState<S: Sockets> {
     sockets: S,
     identity: Identity,
     tls: Certificates,
+    rules: Rules,
     connections: Mutex<PeerConnections>,
     arrivals: tokio::sync::Mutex<mpsc::Receiver<IncomingRequest>>,
     connection_lost: Arc<Notify>,
@@ -213,18 +216,25 @@ impl OsNetwork {
         listen: SocketAddr,
         tls: Certificates,
     ) -> io::Result<Self> {
-        Ok(Self::on(Tcp, TcpListener::bind(listen).await?, identity, tls))
+        Ok(Self::on(Tcp, TcpListener::bind(listen).await?, identity, tls, Rules::ALL_KEPT))
     }
 }
 
 impl<S: Sockets> OsNetwork<S> {
     /// Like [`OsNetwork::bind`], but uses the given transport and an existing listener.
-    pub fn on(sockets: S, listener: S::Listener, identity: Identity, tls: Certificates) -> Self {
+    pub fn on(
+        sockets: S,
+        listener: S::Listener,
+        identity: Identity,
+        tls: Certificates,
+        rules: Rules,
+    ) -> Self {
         let (inbox, arrivals) = mpsc::channel(INBOX_MAX);
         let network = Self(Arc::new(NetworkState {
             sockets,
             identity,
             tls,
+            rules,
             connections: Mutex::default(),
             arrivals: tokio::sync::Mutex::new(arrivals),
             connection_lost: Arc::default(),
@@ -271,7 +281,12 @@ impl<S: Sockets> OsNetwork<S> {
         connections.retain(|_, connection| !connection.is_closed());
         let open = || {
             let lost = self.0.connection_lost.clone();
-            PeerConnection::open(self.dialer(peer), self.0.tls.clone(), lost)
+            PeerConnection::open(
+                self.dialer(peer),
+                self.0.tls.clone(),
+                lost,
+                kind == ConnectionKind::Urgent,
+            )
         };
         connections.entry(key).or_insert_with(|| Arc::new(open())).clone()
     }
@@ -288,7 +303,7 @@ impl<S: Sockets> Network for OsNetwork<S> {
         deadline: Duration,
     ) -> Result<Response, NetworkError> {
         let kind = ConnectionKind::of(&request);
-        self.connection(peer, kind).call::<S::Rt>(peer.node, &request, deadline).await
+        self.connection(peer, kind).call::<S>(peer.node, &request, deadline, self.0.rules).await
     }
 
     async fn connection_lost(&self) {

@@ -25,7 +25,7 @@ fn tls(node: u64) -> Certificates {
 async fn member(node: u64) -> (OsNetwork, Peer) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let network = OsNetwork::on(Tcp, listener, identity(node), tls(node));
+    let network = OsNetwork::on(Tcp, listener, identity(node), tls(node), Rules::ALL_KEPT);
     (network, Peer { node: NodeId(node), address, store_id: StoreId(node) })
 }
 
@@ -204,7 +204,7 @@ async fn a_restarted_member_is_reached_again() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let peer = Peer { node: NodeId(2), address: address.to_string(), store_id: StoreId(2) };
-    let before = OsNetwork::on(Tcp, listener, identity(2), tls(2));
+    let before = OsNetwork::on(Tcp, listener, identity(2), tls(2), Rules::ALL_KEPT);
     let serving = tokio::spawn({
         let before = before.clone();
         async move {
@@ -225,7 +225,7 @@ async fn a_restarted_member_is_reached_again() {
             Err(_) => sleep(Duration::from_millis(20)).await,
         }
     };
-    serve(OsNetwork::on(Tcp, again, identity(2), tls(2)), 2);
+    serve(OsNetwork::on(Tcp, again, identity(2), tls(2), Rules::ALL_KEPT), 2);
     let began = Instant::now();
     while hello(&one, &peer).await.is_err() {
         assert!(began.elapsed() < SECOND * 10, "the restarted member was never reached");

@@ -36,8 +36,13 @@ impl<E: NodeEnv> NodeLoop<E> {
             Action::Postgres { id, epoch, operation } => {
                 self.queue_operation(QueuedOperation { id, epoch, operation })
             }
-            Action::ArmGuard { id, lease, deadline } => {
-                self.queue_guard_command(GuardCommand::Arm { id, lease, deadline });
+            Action::ArmGuard { id, lease, deadline, logins_wait_until } => {
+                self.queue_guard_command(GuardCommand::Arm {
+                    id,
+                    lease,
+                    deadline,
+                    logins_wait_until,
+                });
             }
             Action::DisarmGuard { epoch } => {
                 self.queue_guard_command(GuardCommand::Disarm { epoch })
@@ -179,7 +184,9 @@ async fn exchange_heartbeat<E: NodeEnv>(
     request: Request,
 ) {
     let asks_for_promise = matches!(request, Request::Heartbeat { promise: true, .. });
-    let limit = context.config.heartbeat_timeout();
+    // On a slow link, a late response can still renew the lease.
+    let lease = Duration::from_millis(context.raft.control().lease_ms());
+    let limit = context.config.heartbeat_timeout().max(lease);
     let answer = match context.peer(to) {
         None => None,
         Some(peer) => match context.call(&peer, request, limit).await {

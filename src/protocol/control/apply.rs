@@ -99,8 +99,9 @@ impl ControlState {
                 },
             ),
             Command::EndEpoch { epoch, why, down } | Command::StepDown { epoch, why, down } => {
-                self.end_epoch(*epoch, why, *down)
+                self.end_epoch(*epoch, why, *down).map(|()| self.note_silent_primary(*down, at))
             }
+            Command::NoteAvoidableFailover { epoch } => self.note_avoidable_failover(*epoch, at),
             Command::Elect { after, primary, sync, sync_version, reports, proof, absent } => {
                 let election = ProposedElection {
                     after: *after,

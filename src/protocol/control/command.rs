@@ -33,9 +33,12 @@ pub enum EndReason {
     /// primary's PostgreSQL server, or the lease had definitely expired.
     #[display("the primary stopped responding")]
     Silent,
+    /// The primary's node refused connections, and the standbys lost their replication streams.
+    /// Both processes have probably exited, so the failover timeout did not apply.
+    #[display("the primary refused connections")]
+    Refused,
     /// The primary's heartbeats reached the Raft leader, but the responses were lost, so the lease
-    /// was not renewed. Also used if the primary loses its lease within a minute of a crash or of
-    /// another lost lease.
+    /// was not renewed.
     #[display("the primary could not renew its lease")]
     CannotRenew,
     /// The elected member was not promoted in time.
@@ -443,6 +446,12 @@ pub enum Command {
         /// caused the outage.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         absent: BTreeSet<NodeId>,
+    },
+    /// Records that a primary which was replaced for its silence had kept running.
+    #[display("the primary of epoch {} was only paused or cut off", epoch.0)]
+    NoteAvoidableFailover {
+        /// The epoch that was ended.
+        epoch: Epoch,
     },
     /// Executes an operator's request.
     #[display("request {}: {request}", id.0)]

@@ -78,6 +78,14 @@ pub enum ClusterEvent {
         /// write.
         begins_outage: bool,
     },
+    /// A primary that was replaced for its silence had only been paused or cut off.
+    FailoverWasAvoidable {
+        member: String,
+        /// How long the member was out of contact.
+        away_ms: u64,
+        /// A value of this setting with which the cluster would have waited.
+        failover_timeout_ms: u64,
+    },
     /// Writes stopped, but the epoch did not end. The outage started `down` before this event.
     WritesStopped {
         member: String,

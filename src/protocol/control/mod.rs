@@ -14,6 +14,7 @@
 
 mod access;
 mod apply;
+mod avoidable_failover;
 mod backups;
 mod command;
 #[cfg(feature = "sim")]
@@ -42,6 +43,7 @@ pub use access::{
     ANONYMOUS, AccessRole, Author, Credential, Grant, InsufficientRole, ParseRoleError,
 };
 pub use apply::Applied;
+pub use avoidable_failover::SilentPrimary;
 pub use backups::{
     BackupPlan, BackupSettingError, is_backup_schedule, is_backup_secret, is_own_archive_command,
     lost_backup_protection,

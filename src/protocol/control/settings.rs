@@ -9,8 +9,6 @@ use std::time::Duration;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
-use crate::postgres::KEEPALIVE;
-
 use super::backups::{BackupPlan, BackupSettingError};
 use super::parameters::{ParameterError, change_parameters, check_value};
 
@@ -61,6 +59,13 @@ impl FromStr for Mode {
 /// Upper limit for every duration setting. One hour is ample in practice, and small enough that
 /// sums of settings cannot overflow.
 const DURATION_MAX_MS: u64 = 3_600_000;
+/// Lower limit for `failover_timeout_ms`. TCP takes this long to retransmit a lost packet.
+const FAILOVER_TIMEOUT_MIN_MS: u64 = 200;
+/// The time that a member gets to make itself heard after a disturbance has ended.
+const RECONNECT_ALLOWANCE: Duration = Duration::from_millis(200);
+/// Lower limit for [`Timing::replication_timeout`]. A standby reports once a second, and the rest
+/// allows for packet loss.
+const REPLICATION_TIMEOUT_MIN: Duration = Duration::from_millis(2_500);
 /// Upper limit for `heartbeat_ms`. PostgreSQL's state is polled once per heartbeat, and the health
 /// checks need recent data.
 const HEARTBEAT_MAX_MS: u64 = 2_000;
@@ -71,26 +76,24 @@ const CLOCK_RATE_MAX_PPM: u64 = 200_000;
 /// Lower limit for `unresponsive_ms`. A single login or fsync may take up to a quarter of this
 /// time.
 const UNRESPONSIVE_MIN_MS: u64 = 10_000;
+/// To the periodic checks, a disturbance can look this much longer than it was. They count from
+/// their last success before it, and have to be repeated after it.
+const CHECKS_ALLOWANCE: Duration = Duration::from_secs(8);
 
 /// The timeouts and intervals that govern leases and failover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timing {
+    /// The longest disturbance that the cluster rides out without intervening (I15). Every timeout
+    /// that judges silence is derived from this one.
+    pub failover_timeout_ms: u64,
     /// How long the primary may accept writes after a successful lease renewal. The lease starts
     /// when the renewal request is sent (L1).
     pub lease_ms: u64,
     /// How often the primary renews its lease and every member sends a report.
     pub heartbeat_ms: u64,
-    /// How long the primary's node may be unresponsive before the Raft leader considers a failover.
-    /// The leader then checks whether any standby can still reach the primary's PostgreSQL server.
-    pub suspect_ms: u64,
     /// L4: the maximum difference in clock rate between any two hosts, in parts per million.
     pub clock_rate_ppm: u64,
-    /// The node stops PostgreSQL when the lease has only this much time left.
-    pub fence_margin_ms: u64,
-    /// The guard kills PostgreSQL when the lease has only this much time left. Must be less than
-    /// `fence_margin_ms`.
-    pub guard_margin_ms: u64,
     /// The time allowed for the primary to restart after a PostgreSQL crash. If the restart takes
     /// longer, another member is elected.
     pub restart_ms: u64,
@@ -98,7 +101,8 @@ pub struct Timing {
     pub promote_ms: u64,
     /// How long a clean shutdown may stall before PostgreSQL is killed.
     pub stop_ms: u64,
-    /// If a running primary cannot serve clients for this long, another member is elected.
+    /// If a running primary cannot serve clients for this long, another member is elected. If it
+    /// has no lease for this long, it is killed. Read it through [`Self::unresponsive`].
     pub unresponsive_ms: u64,
     /// L6: how long an election waits for all members to report. The election waits only if it
     /// would otherwise depend on a member that has restarted and not yet caught up.
@@ -118,12 +122,10 @@ pub struct TimingError {
 impl Default for Timing {
     fn default() -> Self {
         Self {
+            failover_timeout_ms: 2_000,
             lease_ms: 1_000,
             heartbeat_ms: 200,
-            suspect_ms: 600,
             clock_rate_ppm: 10_000,
-            fence_margin_ms: 200,
-            guard_margin_ms: 50,
             restart_ms: 5_000,
             promote_ms: 5_000,
             stop_ms: 2_000,
@@ -136,14 +138,12 @@ impl Default for Timing {
 impl Timing {
     /// Every duration, paired with its field name. The destructuring is exhaustive, so that adding
     /// a field without listing it here is a compile error.
-    pub fn durations_mut(&mut self) -> [(&'static str, &mut u64); 10] {
+    pub fn durations_mut(&mut self) -> [(&'static str, &mut u64); 8] {
         let Self {
+            failover_timeout_ms,
             lease_ms,
             heartbeat_ms,
-            suspect_ms,
             clock_rate_ppm: _,
-            fence_margin_ms,
-            guard_margin_ms,
             restart_ms,
             promote_ms,
             stop_ms,
@@ -151,11 +151,9 @@ impl Timing {
             election_wait_ms,
         } = self;
         [
+            ("failover_timeout_ms", failover_timeout_ms),
             ("lease_ms", lease_ms),
             ("heartbeat_ms", heartbeat_ms),
-            ("suspect_ms", suspect_ms),
-            ("fence_margin_ms", fence_margin_ms),
-            ("guard_margin_ms", guard_margin_ms),
             ("restart_ms", restart_ms),
             ("promote_ms", promote_ms),
             ("stop_ms", stop_ms),
@@ -167,6 +165,55 @@ impl Timing {
     /// Read-only version of [`Self::durations_mut`].
     pub fn durations(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
         self.clone().durations_mut().map(|(name, ms)| (name, *ms)).into_iter()
+    }
+
+    /// Lists the values that are not the defaults, for the history.
+    fn differences_from_default(&self) -> String {
+        let values = |it: &Self| it.durations().chain([("clock_rate_ppm", it.clock_rate_ppm)]);
+        let differences: Vec<_> = (values(self).zip(values(&Self::default())))
+            .filter(|(value, default)| value != default)
+            .map(|((name, value), _)| format!("{name} {value}"))
+            .collect();
+        if differences.is_empty() { "defaults".into() } else { differences.join(", ") }
+    }
+
+    /// `failover_timeout_ms` as a `Duration`.
+    #[must_use]
+    pub fn failover_timeout(&self) -> Duration {
+        Duration::from_millis(self.failover_timeout_ms)
+    }
+
+    /// How long a member may go unheard before it is suspected of having failed. Its last heartbeat
+    /// can precede a disturbance by one interval, and its next one can follow just as late. With
+    /// the default settings, a pause of 2 s therefore looks like up to 2.4 s of silence.
+    #[must_use]
+    pub fn suspect(&self) -> Duration {
+        self.failover_timeout() + self.heartbeat_allowance()
+    }
+
+    /// The value of [`Self::suspect`] with the lowest failover timeout. It applies whenever there
+    /// is positive evidence of a failure, so that patience does not delay such a failover.
+    #[must_use]
+    pub fn shortest_suspect(&self) -> Duration {
+        Duration::from_millis(FAILOVER_TIMEOUT_MIN_MS) + self.heartbeat_allowance()
+    }
+
+    fn heartbeat_allowance(&self) -> Duration {
+        let heartbeat = Duration::from_millis(self.heartbeat_ms);
+        heartbeat + heartbeat.max(RECONNECT_ALLOWANCE)
+    }
+
+    /// How long either end of a replication connection waits for a sign of life from the other.
+    #[must_use]
+    pub fn replication_timeout(&self) -> Duration {
+        self.suspect().max(REPLICATION_TIMEOUT_MIN)
+    }
+
+    /// How long a running primary may fail its checks, or be without a lease. This is
+    /// `unresponsive_ms`, unless a disturbance that has to be ridden out could last that long.
+    #[must_use]
+    pub fn unresponsive(&self) -> Duration {
+        Duration::from_millis(self.unresponsive_ms).max(self.failover_timeout() + CHECKS_ALLOWANCE)
     }
 
     /// `lease_ms` as a `Duration`.
@@ -195,43 +242,6 @@ impl Timing {
             );
             return Err(TimingError { fields: vec!["lease_ms", "heartbeat_ms"], why });
         }
-        if t.guard_margin_ms >= t.fence_margin_ms {
-            let why = format!(
-                "guard_margin_ms is {} and fence_margin_ms is {}; guard_margin_ms must be smaller \
-                 than fence_margin_ms, so that pg_replica has time to stop PostgreSQL before the \
-                 guard intervenes",
-                t.guard_margin_ms, t.fence_margin_ms
-            );
-            return Err(TimingError { fields: vec!["guard_margin_ms", "fence_margin_ms"], why });
-        }
-        if t.fence_margin_ms + t.heartbeat_ms * 2 > t.lease_ms {
-            let why = format!(
-                "lease_ms is {} and fence_margin_ms is {}, but the lease must be at least \
-                 fence_margin_ms plus two heartbeat intervals; otherwise a single lost heartbeat \
-                 would stop the primary",
-                t.lease_ms, t.fence_margin_ms
-            );
-            return Err(TimingError { fields: vec!["lease_ms", "fence_margin_ms"], why });
-        }
-        if t.suspect_ms < t.heartbeat_ms * 2 {
-            let why = format!(
-                "suspect_ms is {} and heartbeat_ms is {}, but suspect_ms must be at least two \
-                 heartbeat intervals; otherwise a single lost heartbeat would look like a failure",
-                t.suspect_ms, t.heartbeat_ms
-            );
-            return Err(TimingError { fields: vec!["suspect_ms", "heartbeat_ms"], why });
-        }
-        let ping_ms = u64::try_from(KEEPALIVE.as_millis()).unwrap_or(u64::MAX);
-        let least_ms = t.heartbeat_ms.saturating_add(ping_ms);
-        if t.suspect_ms <= least_ms {
-            let why = format!(
-                "suspect_ms is {} and heartbeat_ms is {}, but suspect_ms must be more than \
-                 {least_ms}. Standbys only check the primary every {ping_ms} ms and report the \
-                 result one heartbeat later",
-                t.suspect_ms, t.heartbeat_ms
-            );
-            return Err(TimingError { fields: vec!["suspect_ms", "heartbeat_ms"], why });
-        }
         Ok(())
     }
 
@@ -242,10 +252,18 @@ impl Timing {
                 return Err(TimingError { fields: vec![name], why });
             }
         }
+        if self.failover_timeout_ms < FAILOVER_TIMEOUT_MIN_MS {
+            let why = format!(
+                "failover_timeout_ms is {}, but must be at least {FAILOVER_TIMEOUT_MIN_MS}, or a \
+                 single lost heartbeat could cause a failover",
+                self.failover_timeout_ms
+            );
+            return Err(TimingError { fields: vec!["failover_timeout_ms"], why });
+        }
         if self.heartbeat_ms > HEARTBEAT_MAX_MS {
             let why = format!(
                 "heartbeat_ms is {}, but must be at most {HEARTBEAT_MAX_MS}; to wait longer \
-                 before a failover, raise suspect_ms and lease_ms",
+                 before a failover, raise failover_timeout_ms",
                 self.heartbeat_ms
             );
             return Err(TimingError { fields: vec!["heartbeat_ms"], why });
@@ -431,7 +449,8 @@ impl fmt::Display for SettingsChange {
         let mut changes = Vec::new();
         changes.extend(mode.map(|mode| format!("mode {mode}")));
         changes.extend(allow_single_copy.map(|allows| format!("allow_single_copy {allows}")));
-        changes.extend(timing.as_ref().map(|t| format!("timing (lease_ms {})", t.lease_ms)));
+        changes
+            .extend(timing.as_ref().map(|t| format!("timing ({})", t.differences_from_default())));
         changes.extend(max_lag_bytes.map(|bytes| format!("max_lag_bytes {bytes}")));
         changes.extend(wait_for_all.map(|waits| format!("wait_for_all {waits}")));
         changes.extend(hba.as_ref().map(|_| "hba set".to_owned()));
@@ -497,7 +516,7 @@ mod tests {
 
     #[test]
     fn a_heartbeat_is_at_most_two_seconds_long() {
-        let slow = Timing { lease_ms: 60_000, suspect_ms: 30_000, ..Timing::default() };
+        let slow = Timing { lease_ms: 60_000, ..Timing::default() };
         assert_eq!(Timing { heartbeat_ms: 2_000, ..slow.clone() }.check(), Ok(()));
         let why = error(|timing| *timing = Timing { heartbeat_ms: 2_001, ..slow });
         assert!(why.contains("at most 2000"), "{why}");

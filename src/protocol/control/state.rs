@@ -12,6 +12,7 @@ use crate::ids::{ClusterId, CommandId, Epoch, NodeId, StoreId, SystemId, WalPosi
 use crate::postgres::TimelineOrigin;
 
 use super::access::Grant;
+use super::avoidable_failover::SilentPrimary;
 use super::command::{ClusterRequest, EndReason};
 use super::history::HistoryEntry;
 use super::lost_majority::ForcedQuorum;
@@ -235,6 +236,9 @@ pub struct ControlState {
     /// The last epoch that ended because PostgreSQL failed while the node kept running. Zero means
     /// that this has never happened. Routers do not retry a request that may have caused the crash.
     pub last_crashed_epoch: Epoch,
+    /// The last primary that was replaced for its silence, until it turns out to have been running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_primary: Option<SilentPrimary>,
     /// Whether clients can commit, according to the history.
     pub writes: Writes,
     /// Number of consecutive epochs that ended because the primary could not serve clients. Each

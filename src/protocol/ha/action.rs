@@ -87,6 +87,8 @@ pub enum Action {
         lease: Lease,
         /// When the guard kills PostgreSQL.
         deadline: Moment,
+        /// Until when new logins wait for a renewal, once the lease has expired.
+        logins_wait_until: Moment,
     },
     /// Clear the guard's deadline, because PostgreSQL can no longer accept writes in this epoch.
     DisarmGuard {

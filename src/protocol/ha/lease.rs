@@ -2,7 +2,7 @@
 //! quorum.
 //!
 //! Both sides of the rule are implemented here. The primary measures its lease from when it sent
-//! the request (L1), and stops before the lease expires (I5). The coordinator measures the same
+//! the request (L1), and is fenced when the lease expires (I5). The coordinator measures the same
 //! lease from when it granted the request, which is later, and adds a margin for clock drift (L4).
 //! The two clocks need to run at nearly the same rate, but do not need to be synchronized.
 //!
@@ -13,10 +13,12 @@
 //!     0 ms  n1 reads its clock and requests a renewal.
 //!    30 ms  n2 has confirmed its leadership with a quorum (L2), and grants 1000 ms.
 //!    50 ms  n1 receives the response, and is then partitioned from the other members.
-//!   800 ms  n1's node kills PostgreSQL (fence_margin_ms before expiry).
-//!   950 ms  If the node is dead or frozen, the guard kills PostgreSQL (guard_margin_ms).
-//!  1000 ms  The lease expires on n1's clock.
-//!  1040 ms  n2 has waited 1000 ms plus 1% since the grant, and may elect a new primary.
+//!  1000 ms  The lease expires on n1's clock. From now on, n1's clients wait.
+//!  1040 ms  n2 has waited 1000 ms plus 1% since the grant, so it would be safe to elect another
+//!           member. However, n2 waits for failover_timeout_ms, and would still renew the lease.
+//!  2430 ms  n2 ends the epoch. n1's node kills PostgreSQL as soon as it learns of this.
+//! 16000 ms  Otherwise, it does so now (unresponsive_ms after expiry).
+//! 17000 ms  If the node is dead or frozen, the guard kills PostgreSQL.
 //! ```
 //!
 //! While no Raft leader is responding, the voters renew the lease directly (see
@@ -34,6 +36,9 @@ use serde::{Deserialize, Serialize};
 use crate::control::{Command, FencingProof, Timing};
 use crate::ids::{Epoch, Moment, NodeId};
 use crate::rules::Rules;
+
+/// The guard acts this much later than the node, which logs the reason and observes the result.
+const GUARD_DELAY: Duration = Duration::from_secs(1);
 
 /// A lease, from the primary's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,22 +65,16 @@ impl Lease {
         Self { epoch, until: start + duration }
     }
 
-    /// When the node starts fencing PostgreSQL.
-    #[must_use]
-    pub fn fence_at(&self, timing: &Timing) -> Moment {
-        self.until.before(Duration::from_millis(timing.fence_margin_ms))
-    }
-
-    /// When the guard kills PostgreSQL.
+    /// When the guard kills PostgreSQL, unless the lease is renewed.
     #[must_use]
     pub fn guard_at(&self, timing: &Timing) -> Moment {
-        self.until.before(Duration::from_millis(timing.guard_margin_ms))
+        self.until + timing.unresponsive() + GUARD_DELAY
     }
 
-    /// I5: whether the elected primary of `epoch` may accept writes at `now`.
+    /// I5: whether the elected primary of `epoch` may serve clients at `now`.
     #[must_use]
-    pub fn covers(&self, epoch: Epoch, now: Moment, timing: &Timing) -> bool {
-        self.epoch == epoch && now < self.fence_at(timing)
+    pub fn covers(&self, epoch: Epoch, now: Moment) -> bool {
+        self.epoch == epoch && now < self.until
     }
 }
 
@@ -264,9 +263,9 @@ pub struct GuardDeadline {
     pub epoch: Epoch,
     /// When the guard kills all PostgreSQL processes on this host.
     pub deadline: Moment,
-    /// When the lease expires. This is slightly later than the deadline. The guard does not act on
-    /// this value, but returns it to the node after a restart. The node cannot derive it from the
-    /// deadline, because the configured margin may have changed.
+    /// When the lease expires. The guard does not act on this value, but returns it to the node
+    /// after a restart. The node cannot derive it from the deadline, because the settings may have
+    /// changed.
     pub until: Moment,
 }
 

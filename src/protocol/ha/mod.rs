@@ -27,14 +27,15 @@
 //!    only for the elected primary, and only after confirming its own leadership with a quorum
 //!    (L2). While no Raft leader is responding, a majority of the voters renews the lease instead
 //!    (`lease`).
-//! 2. PostgreSQL is stopped before the lease expires (I5). This is normally done by the node, the
-//!    `pg_replica` process on that host (`agent::decide::fencing`). If the node is dead or frozen,
-//!    a separate **guard** process stops the server. The primary does not use a lease until the
-//!    guard has accepted its deadline.
-//! 3. If a majority of the voters stops hearing from the primary, and no standby can reach it
-//!    either, the coordinator ends the epoch, and the lease is no longer renewed
-//!    (`coordinator::failure_detection`). The same happens if the primary is running but cannot
-//!    serve clients (`coordinator::cannot_serve`). Such a primary loses no commit (I14).
+//! 2. A primary without a lease is **fenced** (I5): the extension makes its clients wait until the
+//!    lease is renewed (`extension/commit_fence.c`). The server is killed only once its epoch has
+//!    ended, or after `unresponsive_ms`. This is normally done by the node, the `pg_replica`
+//!    process on that host (`agent::decide::fencing`). If the node is dead or frozen, a separate
+//!    **guard** process kills the server.
+//! 3. If a majority of the voters stops hearing from the primary for `failover_timeout_ms`, and no
+//!    standby can reach it either, the coordinator ends the epoch, and the lease is no longer
+//!    renewed (`coordinator::failure_detection`). The same happens if the primary is running but
+//!    cannot serve clients (`coordinator::cannot_serve`). Such a primary loses no commit (I14).
 //! 4. Each standby stops receiving WAL before it reports its WAL position (L3), so the reported
 //!    positions cannot change during the election (`agent::knowledge::observe`).
 //! 5. The next primary is elected once the former primary provably cannot acknowledge commits. That
@@ -64,7 +65,7 @@
 //! nothing destroyed · **I8** Raft's own guarantees · **I9** liveness · **I10** every operator
 //! request is executed once, refused, or reported as unknown · **I13** a healthy majority makes
 //! progress, whatever faults the other members have · **I14** no commit of a running, reachable
-//! primary is abandoned.
+//! primary is abandoned · **I15** no needless intervention.
 //!
 //! `docs/internals/proof.md` contains the proof and lemmas L1 to L6. For each invariant, it lists
 //! the simulator's check, the scenarios that exercise the check, and the mutants that the check
@@ -75,9 +76,8 @@
 //! In quorum-sync mode, safety does not depend on clocks. In async mode, the lease is what prevents
 //! two primaries, so the hosts' clock rates must not differ by more than `clock_rate_ppm`. If a
 //! host is suspended and its clock stops, two primaries can briefly coexist when the host resumes.
-//! If both the node and its guard fail, only the commit fence inside PostgreSQL
-//! (`extension/commit_fence.c`) stops the server from committing. A client that turns off
-//! `synchronous_commit` forfeits the durability guarantee for its own commits.
+//! A client that turns off `synchronous_commit` forfeits the durability guarantee for its own
+//! commits.
 
 mod action;
 mod agent;

@@ -196,6 +196,9 @@ pub struct Report {
     pub stepped_down: Option<(Epoch, EndReason)>,
     /// Whether the member holds a lease for the current epoch.
     pub leased: bool,
+    /// The last epoch whose primary was still running on this member when it had to be killed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outlived_epoch: Option<Epoch>,
     /// Problems that the member has detected, usually about itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Finding>,

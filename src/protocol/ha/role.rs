@@ -22,7 +22,7 @@ pub enum Role {
     Preparing,
     /// The member is the primary and holds a lease.
     Primary,
-    /// The member is stopping PostgreSQL, which must no longer accept writes.
+    /// PostgreSQL must not accept writes. The server is either waiting for a lease or being killed.
     Fencing,
     /// The member has been removed from the cluster.
     Removed,
@@ -35,8 +35,7 @@ impl Role {
             // A member normally goes through `Preparing`, where it obtains a lease, arms the guard
             // and sets the synchronous standbys. The transition from `Idle` happens when the node
             // restarts while PostgreSQL is running and the lease is still valid. The transition
-            // from `Fencing` happens when a hung server could not be stopped and then recovers in
-            // time.
+            // from `Fencing` happens when an expired lease is renewed.
             Self::Primary => matches!(self, Self::Preparing | Self::Idle | Self::Fencing),
             Self::Witness => self == Self::Idle,
             // A primary must be fenced first.

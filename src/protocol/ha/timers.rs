@@ -7,7 +7,7 @@ use crate::ids::Moment;
 /// Why the core needs to wake up. Timers that are due at the same time are handled in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
-    /// Fence PostgreSQL, because the lease is about to expire.
+    /// Give up the primary role, because the lease has expired.
     LeaseEnd,
     /// Observe PostgreSQL, send a report, and renew the lease.
     Heartbeat,

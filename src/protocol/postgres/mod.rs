@@ -34,10 +34,6 @@ pub const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// idle replication connection can be silent for many seconds, so the standby's node probes the
 /// primary with small queries.
 pub const KEEPALIVE: Duration = Duration::from_millis(300);
-/// PostgreSQL's `wal_sender_timeout`. After this time, the primary drops an unresponsive standby
-/// and frees that standby's replication slot for the next connection. The value is high enough to
-/// tolerate packet loss.
-pub const WAL_SENDER_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -167,8 +163,7 @@ pub struct WalReceiver {
     pub upstream_is_read_only: bool,
     /// See [`Upstream::is_forwarded`].
     pub is_forwarded: bool,
-    /// Whether the process should have timed out by now, but has not. This means that it is not
-    /// running, for example because it was stopped with SIGSTOP.
+    /// Whether the process has been suspended, for example with SIGSTOP.
     pub is_stuck: bool,
 }
 
@@ -235,6 +230,10 @@ pub struct Upstream {
     pub epoch: Epoch,
     /// Whether to stream through the two members' nodes, because `address` cannot be reached.
     pub is_forwarded: bool,
+    /// The upstream drops the connection, and so frees the replication slot, if the standby does
+    /// not reply for this long. The standby reconnects if its packets are not acknowledged for this
+    /// long. Neither depends on how long a WAL message takes, so a slow link stays connected.
+    pub timeout: Duration,
 }
 
 /// How to start the server.

@@ -24,7 +24,7 @@
 //! side of the protocol.
 
 use crate::message::{self, Message, Problem, client, server};
-use crate::route::{Route, WAIT_LIMIT};
+use crate::route::Route;
 
 use super::replies::is_shutdown_error;
 use super::request::{ClientRequest, Committed, Seen, Sent};
@@ -113,7 +113,7 @@ impl ClientSession {
         } else if !now.continues(used) || (now.is_unreachable && !self.is_waiting()) {
             self.lose_server();
         } else if now.is_unreachable && !matches!(self.link, Link::Lost(_)) {
-            let seconds = WAIT_LIMIT.as_secs();
+            let seconds = now.wait_limit().as_secs();
             self.close("57P03", &format!("the primary has not responded for {seconds} s"));
         }
         if let (Link::Lost(Loss::Silent), Some(request)) = (&self.link, &mut self.request) {

@@ -19,9 +19,10 @@ use pg_replica_protocol::ids::Lsn;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::route::{KnownMembers, Route, WAIT_LIMIT};
+use crate::route::{KnownMembers, Route};
 use crate::session::{ClientSession, ServerStart, WITHOUT_SUPPORT};
 
+use super::server_stream::SilenceLimit;
 use super::tls::{CertificateFiles, Connectors, is_untrusted, with_advice};
 use super::{Shared, connection, login};
 
@@ -33,10 +34,12 @@ const TICK: Duration = Duration::from_millis(25);
 const NORMAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Every member is polled at least once in this period.
 const ROUND: Duration = Duration::from_secs(3);
-/// Replies to in-flight requests are considered overdue when the time since the primary's last
-/// response is in this range. Overdue replies suggest that the primary's host has failed.
-const OVERDUE: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_secs(5);
-/// The polling interval while the primary's replies are [`OVERDUE`].
+/// Replies to in-flight requests are considered overdue if the primary has sent none for this long.
+/// That suggests that its host has failed.
+const OVERDUE_AFTER: Duration = Duration::from_millis(300);
+/// If there is still no successor this long after the failover timeout, the requests are just slow.
+const FAILOVER_TIME_MAX: Duration = Duration::from_secs(5);
+/// The polling interval while the primary's replies are overdue.
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(75);
 /// The backoff between polls of a member, as a multiple of its last response time. This
 /// prevents a large number of routers from overloading the member.
@@ -50,7 +53,7 @@ pub(super) struct Cluster {
     started: Instant,
     files: CertificateFiles,
     connectors: Mutex<Connectors>,
-    known: Mutex<KnownMembers>,
+    known: Arc<Mutex<KnownMembers>>,
     /// Addresses that must not be polled yet, because the previous poll is still in flight or the
     /// backoff has not expired.
     busy: Mutex<BTreeSet<String>>,
@@ -72,7 +75,7 @@ impl Cluster {
             started: Instant::now(),
             files,
             connectors,
-            known: KnownMembers::new(members).into(),
+            known: Arc::new(KnownMembers::new(members).into()),
             busy: Mutex::default(),
             last_error: Mutex::default(),
             is_cut_off: AtomicBool::default(),
@@ -83,6 +86,16 @@ impl Cluster {
 
     pub(super) fn connectors(&self) -> Connectors {
         self.connectors.lock().clone()
+    }
+
+    /// Returns a function that tells whether to give up a connection after this much silence.
+    pub(super) fn silence_limit(&self) -> SilenceLimit {
+        let known = self.known.clone();
+        let started = self.started;
+        Box::new(move |silence| {
+            let now = started.elapsed();
+            known.lock().has_timed_out(now.saturating_sub(silence), now)
+        })
     }
 
     pub(super) fn standbys(&self) -> Vec<String> {
@@ -185,8 +198,8 @@ impl Cluster {
     async fn check_silent_primary(&self) {
         let route = self.route.borrow().clone();
         let Some(primary) = &route.primary else { return };
-        if self.known.lock().primary_heard_at + WAIT_LIMIT <= self.started.elapsed() {
-            let is_unreachable = connection::connect(&primary.address).await.is_err();
+        if self.known.lock().primary_heard_at + route.wait_limit() <= self.started.elapsed() {
+            let is_unreachable = connection::connect(self, &primary.address).await.is_err();
             self.route.send_if_modified(|it| {
                 it.continues(&route)
                     && std::mem::replace(&mut it.is_unreachable, is_unreachable) != is_unreachable
@@ -207,7 +220,8 @@ pub(super) async fn follow_primary(shared: Arc<Shared>) -> Infallible {
         if std::mem::replace(&mut reads, now_reads) != now_reads || counts.busy.get() == 0 {
             answered_at = Instant::now();
         }
-        let is_overdue = OVERDUE.contains(&answered_at.elapsed());
+        let failover_ends = shared.cluster.route.borrow().failover_timeout + FAILOVER_TIME_MAX;
+        let is_overdue = (OVERDUE_AFTER..failover_ends).contains(&answered_at.elapsed());
         let is_urgent = counts.waiting.get() > 0 && !shared.cluster.route.borrow().is_open;
         let mut addresses = Vec::new();
         if is_urgent || turn == 0 {

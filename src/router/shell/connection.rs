@@ -16,6 +16,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::message::{self, Next, OPENING_BYTES_MAX, Opening, Problem};
 
+use super::cluster::Cluster;
 use super::server_stream::ServerStream;
 
 /// Maximum number of bytes per read.
@@ -34,8 +35,10 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-pub(super) async fn connect(address: &str) -> io::Result<ServerStream> {
-    Ok(ServerStream::new(timeout(CONNECT_LIMIT, host_names::connect(address)).await??))
+pub(super) async fn connect(cluster: &Cluster, address: &str) -> io::Result<ServerStream> {
+    let stream = timeout(CONNECT_LIMIT, host_names::connect(address)).await??;
+    let failover_timeout = cluster.route.borrow().failover_timeout;
+    Ok(ServerStream::new(stream, failover_timeout, cluster.silence_limit()))
 }
 
 /// Enables `TCP_NODELAY` and keepalives on a client's connection. Errors are ignored because they

@@ -23,8 +23,9 @@ pub(super) async fn serve(mut client: Connection, prefers_standby: bool, shared:
         let _ = copy_bidirectional(&mut client.stream, &mut standby).await;
         return;
     }
-    let connected =
-        with_primary(shared, |route, to| async move { Ok((connect(&to.address).await?, route)) });
+    let connected = with_primary(shared, |route, to| async move {
+        Ok((connect(&shared.cluster, &to.address).await?, route))
+    });
     match connected.await {
         Ok((mut server, used)) => {
             let mut routes = shared.cluster.route.subscribe();
@@ -50,7 +51,7 @@ async fn next_standby(shared: &Shared) -> Option<ServerStream> {
     let standbys = shared.cluster.standbys();
     let turn = shared.counts.standby_turn.fetch_add(1, Relaxed) % standbys.len().max(1);
     for address in standbys.iter().cycle().skip(turn).take(standbys.len()) {
-        if let Ok(stream) = connect(address).await {
+        if let Ok(stream) = connect(&shared.cluster, address).await {
             return Some(stream);
         }
     }

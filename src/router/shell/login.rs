@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use crate::message::{self, KEPT_BYTES_MAX, Message, Problem, Startup, server};
-use crate::route::{Route, Server, WAIT_LIMIT};
+use crate::route::{Route, Server};
 use crate::session::Greeting;
 
 use super::Shared;
@@ -91,7 +91,8 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
             failed = route;
         }
     };
-    let limit = WAIT_LIMIT.saturating_add(shared.cluster.route.borrow().pause);
+    let route = shared.cluster.route.borrow().clone();
+    let limit = route.wait_limit().saturating_add(route.pause);
     let result = timeout(limit, attempts).await;
     result.unwrap_or_else(|_| {
         let why = last_failure.unwrap_or_else(|| shared.cluster.why_no_primary());
@@ -102,7 +103,7 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
 }
 
 pub(super) async fn connect_with_tls(shared: &Shared, to: &Server) -> io::Result<Connection> {
-    let mut stream = connection::connect(&to.address).await?;
+    let mut stream = connection::connect(&shared.cluster, &to.address).await?;
     let mut request = Vec::new();
     message::put_packet(&mut request, &[&message::TLS_REQUEST.to_be_bytes()]);
     stream.write_all(&request).await?;

@@ -17,17 +17,22 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::route::SILENCE_LIMIT;
-
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Keepalives cover the wait for the reply to a request that was acknowledged. Five probes in a row
-/// must go unanswered, so that packet loss does not close idle connections.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
+/// Keepalives cover the wait for the reply to a request that was acknowledged. They have to go
+/// unanswered for [`KEEPALIVE_PATIENCE`] longer than the failover timeout, so that an interruption
+/// of the whole network does not close idle connections.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-const KEEPALIVE_PROBES: u32 = 5;
+const KEEPALIVE_PATIENCE: Duration = Duration::from_secs(10);
+/// Linux accepts no higher value.
+const KEEPALIVE_PROBES_MAX: u32 = 127;
+
+/// Tells whether to give up a connection whose data has been unacknowledged for this long.
+pub(super) type SilenceLimit = Box<dyn Fn(Duration) -> bool + Send + Sync>;
 
 pub(super) struct ServerStream {
     stream: TcpStream,
+    has_timed_out: SilenceLimit,
     /// Set while written data may be undelivered.
     watch: Option<Watch>,
 }
@@ -40,13 +45,18 @@ struct Watch {
 impl ServerStream {
     /// Errors are ignored because they mean that the connection is already closed, which the next
     /// read will detect.
-    pub(super) fn new(stream: TcpStream) -> Self {
+    pub(super) fn new(
+        stream: TcpStream,
+        failover_timeout: Duration,
+        has_timed_out: SilenceLimit,
+    ) -> Self {
+        let probes = (failover_timeout + KEEPALIVE_PATIENCE).div_duration_f64(KEEPALIVE_INTERVAL);
         let _ = stream.set_nodelay(true);
         let _ = sockopt::set_socket_keepalive(&stream, true);
         let _ = sockopt::set_tcp_keepidle(&stream, KEEPALIVE_IDLE);
         let _ = sockopt::set_tcp_keepintvl(&stream, KEEPALIVE_INTERVAL);
-        let _ = sockopt::set_tcp_keepcnt(&stream, KEEPALIVE_PROBES);
-        Self { stream, watch: None }
+        let _ = sockopt::set_tcp_keepcnt(&stream, KEEPALIVE_PROBES_MAX.min(probes.ceil() as u32));
+        Self { stream, has_timed_out, watch: None }
     }
 
     /// Fails if data has been waiting for an acknowledgment for too long. Otherwise, arranges for
@@ -59,7 +69,7 @@ impl ServerStream {
             // A full receive window is probed. One unanswered probe may be due to packet loss.
             let awaits_ack = info.tcpi_unacked > 0 || info.tcpi_probes > 1;
             let last_ack = Duration::from_millis(info.tcpi_last_ack_recv.into());
-            if awaits_ack && last_ack.min(watch.since.elapsed()) >= SILENCE_LIMIT {
+            if awaits_ack && (self.has_timed_out)(last_ack.min(watch.since.elapsed())) {
                 // Discard the unsent data. It could otherwise reach the server much later, after
                 // the client has been told what became of its request.
                 sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO))?;

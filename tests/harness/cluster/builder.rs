@@ -29,6 +29,7 @@ pub struct Builder {
     settings: Vec<Settings>,
     postgres: Option<Postgres>,
     isolation: Isolation,
+    link_kind: LinkKind,
     is_on_disk: bool,
     has_app: bool,
     has_shared_disk: bool,
@@ -55,6 +56,7 @@ impl Cluster {
             settings: Vec::new(),
             postgres: None,
             isolation: Isolation::Loopback,
+            link_kind: LinkKind::Kernel,
             is_on_disk: false,
             has_app: false,
             has_shared_disk: false,
@@ -123,6 +125,12 @@ impl Builder {
         Self { has_shared_disk: true, ..self.in_namespaces() }
     }
 
+    /// Like `in_namespaces`, with links that can be slowed down; see
+    /// [`Cluster::degrade_member_links`].
+    pub fn with_relayed_links(self) -> Self {
+        Self { link_kind: LinkKind::Relayed, ..self.in_namespaces() }
+    }
+
     /// Gives each host a wall clock of its own; see [`Cluster::set_clock`].
     pub fn with_clocks(self) -> Self {
         Self { has_clocks: true, ..self }
@@ -158,7 +166,8 @@ impl Builder {
             if !rustix::process::geteuid().is_root() {
                 return skip("network namespaces need root");
             }
-            namespaces = Some(Namespaces::create(self.is_on_disk).expect("a lab can be built"));
+            let created = Namespaces::create(self.is_on_disk, self.link_kind);
+            namespaces = Some(created.expect("a lab can be built"));
         }
         let directory = match &namespaces {
             Some(namespaces) => Directory::inside(&namespaces.lab.directory()),
@@ -195,9 +204,9 @@ impl Builder {
 }
 
 impl Namespaces {
-    fn create(is_on_disk: bool) -> io::Result<Self> {
+    fn create(is_on_disk: bool, link_kind: LinkKind) -> io::Result<Self> {
         lab::remove_abandoned();
-        let mut lab = Lab::build(0, LinkKind::Kernel, false)?;
+        let mut lab = Lab::build(0, link_kind, false)?;
         if !is_on_disk {
             lab.move_into_memory()?;
         }

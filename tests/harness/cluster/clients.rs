@@ -124,7 +124,13 @@ impl Cluster {
     /// The application's connection string, which leads through the router.
     #[must_use]
     pub fn app_url(&self) -> String {
-        format!("postgresql://app:app@{}/app", self.hosts[CLIENTS].postgres)
+        self.app_url_of(CLIENTS)
+    }
+
+    /// The application's connection string for one member, without the router.
+    #[must_use]
+    pub fn app_url_of(&self, host: usize) -> String {
+        format!("postgresql://app:app@{}/app", self.hosts[host].postgres)
     }
 
     /// The application's connection string without the router. It lists all initial members.

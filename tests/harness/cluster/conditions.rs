@@ -151,13 +151,24 @@ impl Cluster {
     /// The same for any caller. Each header must end with CRLF.
     #[must_use]
     pub fn page_with_headers(&self, host: usize, path: &str, headers: &str) -> Option<String> {
+        let response = self.response(host, path, headers)?;
+        Some(response.split_once("\r\n\r\n")?.1.to_owned())
+    }
+
+    /// The status code of a page, as a load balancer sees it.
+    #[must_use]
+    pub fn http_status(&self, host: usize, path: &str) -> Option<u16> {
+        self.response(host, path, "")?.split(' ').nth(1)?.parse().ok()
+    }
+
+    fn response(&self, host: usize, path: &str, headers: &str) -> Option<String> {
         let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n");
         let mut stream = TcpStream::connect_timeout(&self.hosts[host].api, STATUS_TIMEOUT).ok()?;
         stream.set_read_timeout(Some(STATUS_TIMEOUT)).ok()?;
         stream.write_all(request.as_bytes()).ok()?;
         let mut response = String::new();
         stream.read_to_string(&mut response).ok()?;
-        Some(response.split_once("\r\n\r\n")?.1.to_owned())
+        Some(response)
     }
 
     /// Waits until the service of a host logs this text.

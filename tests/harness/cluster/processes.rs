@@ -1,11 +1,13 @@
 //! Starting and stopping hosts, and the faults that a test can inject.
 
 use std::fs::{self, File};
+use std::net::Ipv4Addr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use itertools::{Itertools, iproduct};
 use pg_replica_cli::demo::{kill_member, processes_in, signal_member};
 use pg_replica_host::guard::server_processes;
 use pg_replica_protocol::ids::NodeId;
@@ -14,7 +16,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::builder::Namespaces;
 use super::{CLIENTS, Cluster, HOSTS};
 use crate::command::text_of;
-use crate::lab::{self, Disk, DiskSpeed, Disks, FirewallRule, Namespace, Port};
+use crate::lab::{
+    self, Disk, DiskSpeed, Disks, FirewallRule, LinkFault, Namespace, NetworkFaults, Port,
+};
 use crate::{LIMIT, exits_with, holds_within, within};
 
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(40);
@@ -41,6 +45,12 @@ impl Cluster {
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let output = self.start_on(host, command).wait_with_output().expect("it was started here");
         if output.status.success() { Ok(text_of(&output)) } else { Err(text_of(&output)) }
+    }
+
+    /// Calls `act` on a host's network. The sockets and processes that it creates stay there.
+    pub fn on_network_of<T>(&self, host: usize, act: impl FnOnce() -> T) -> T {
+        let _visit = self.namespace(host).map(|it| it.visit().expect("the namespace exists"));
+        act()
     }
 
     fn start_on(&self, host: usize, mut command: Command) -> Child {
@@ -103,6 +113,27 @@ impl Cluster {
         all
     }
 
+    /// The postmaster of a host, if it is running.
+    #[must_use]
+    pub fn postmaster(&self, host: usize) -> Option<Pid> {
+        let lock_file = fs::read_to_string(self.data_dir(host) + "/postmaster.pid").ok()?;
+        let pid = Pid::from_raw(lock_file.lines().next()?.parse().ok()?)?;
+        self.processes(host).contains(&pid).then_some(pid)
+    }
+
+    /// Sends a signal to every process on these hosts, even those of etcd. Needs namespaces.
+    #[track_caller]
+    pub fn signal_hosts(&self, hosts: &[usize], signal: Signal) {
+        let inode = |host: &usize| self.namespace(*host).expect("this needs namespaces").inode;
+        // The second pass finds the processes that were forked during the first.
+        for _ in 0..2 {
+            // All are listed first, so that the hosts get the signal at nearly the same time.
+            for pid in hosts.iter().map(inode).flat_map(lab::processes_in).collect_vec() {
+                let _ = kill_process(pid, signal);
+            }
+        }
+    }
+
     /// Sends a signal to the node, the guard and PostgreSQL of a host.
     #[track_caller]
     pub fn signal(&self, host: usize, signal: Signal) {
@@ -128,6 +159,19 @@ impl Cluster {
         }
     }
 
+    /// Kills the node and the guard of a host, before either can react to the other's death.
+    #[track_caller]
+    pub fn kill_node_and_guard(&mut self, host: usize) {
+        let mut supervisors = processes_in(&self.home(host));
+        let postmaster = self.postmaster(host);
+        supervisors.retain(|(pid, _)| Some(*pid) != postmaster);
+        assert!(supervisors.len() >= 2, "expected a node and a guard, found {supervisors:?}");
+        for (signal, (pid, _)) in iproduct!([Signal::STOP, Signal::KILL], &supervisors) {
+            let _ = kill_process(*pid, signal);
+        }
+        self.kill_node(host);
+    }
+
     /// Kills a host and deletes its data and state, as if the machine had been replaced.
     pub fn destroy(&mut self, host: usize) {
         self.kill(host);
@@ -144,16 +188,46 @@ impl Cluster {
 
     /// Drops all packets to and from a host. Needs namespaces.
     pub fn disconnect(&mut self, host: usize) {
+        self.disconnect_all(&[host]);
+    }
+
+    /// The same for several hosts at one instant.
+    pub fn disconnect_all(&mut self, hosts: &[usize]) {
         let switch = &self.namespaces_mut().lab.switch;
-        switch.faults.lock().silent.insert(NodeId(host as u64));
+        switch.faults.lock().silent.extend(hosts.iter().map(|host| NodeId(*host as u64)));
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
+    /// Drops all packets between each of these hosts and any other member. The clients still reach
+    /// every member. Needs namespaces.
+    pub fn cut_off_from_members(&mut self, hosts: &[usize]) {
+        let switch = &self.namespaces_mut().lab.switch;
+        for ends in member_links().filter(|ends| ends.iter().any(|end| hosts.contains(end))) {
+            switch.faults.lock().blocks.insert((direction(ends), None), 1);
+        }
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
+    /// Applies a fault to both directions of every link between two members. Needs
+    /// `with_relayed_links`.
+    pub fn degrade_member_links(&mut self, fault: LinkFault) {
+        let switch = &self.namespaces_mut().lab.switch;
+        switch.use_small_packets().expect("the MTU can be lowered");
+        switch.faults.lock().links.extend(member_links().map(|ends| (direction(ends), fault)));
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
+    /// Ends all network faults at one instant.
+    pub fn heal_network(&mut self) {
+        let switch = &self.namespaces_mut().lab.switch;
+        *switch.faults.lock() = NetworkFaults::default();
         switch.apply_faults().expect("nftables accepts the rules");
     }
 
     /// Drops the packets of the nodes' port from one host to another. Needs namespaces.
     pub fn cut_node_link(&mut self, from: usize, to: usize) {
-        let direction = [from, to].map(|host| lab::host_address(NodeId(host as u64))).into();
         let switch = &self.namespaces_mut().lab.switch;
-        switch.faults.lock().blocks.insert((direction, Some(Port::Node)), 1);
+        switch.faults.lock().blocks.insert((direction([from, to]), Some(Port::Node)), 1);
         switch.apply_faults().expect("nftables accepts the rules");
     }
 
@@ -161,7 +235,7 @@ impl Cluster {
     /// replaces all earlier firewall rules. Needs namespaces.
     pub fn block_postgres_port(&mut self, from: &[usize], to: usize) {
         let rule = |from: &usize| FirewallRule {
-            direction: [*from, to].map(|host| lab::host_address(NodeId(host as u64))).into(),
+            direction: direction([*from, to]),
             port: Some(Port::Postgres),
             refuses: false,
         };
@@ -269,4 +343,13 @@ impl Cluster {
             self.kill(host);
         }
     }
+}
+
+/// The sender and the receiver of each direction of every link between two members.
+fn member_links() -> impl Iterator<Item = [usize; 2]> {
+    iproduct!(1..HOSTS, 1..HOSTS).filter(|(from, to)| from != to).map(Into::into)
+}
+
+fn direction(ends: [usize; 2]) -> (Ipv4Addr, Ipv4Addr) {
+    ends.map(|host| lab::host_address(NodeId(host as u64))).into()
 }

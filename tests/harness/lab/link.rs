@@ -1,9 +1,9 @@
-//! Links that delay, reorder and duplicate packets. When a scenario needs this, all outgoing
-//! traffic from a host passes through the test process, which applies the delay configured for each
-//! direction. Partitions and packet loss are handled by the switch.
+//! Links that delay, reorder and duplicate packets, or have limited bandwidth. When a scenario
+//! needs this, all outgoing traffic from a host passes through the test process, which applies the
+//! delay configured for each direction. Partitions and packet loss are handled by the switch.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::future::pending;
 use std::io;
 use std::net::Ipv4Addr;
@@ -26,6 +26,9 @@ const PACKET_MAX: usize = 1 << 16;
 /// Each packet costs this program two system calls. With the usual 1,500 bytes, it would pass on
 /// too few megabytes per second for a base backup.
 const MTU: i32 = 32_000;
+/// A link with limited bandwidth drops a packet that would have to queue for longer than this, as
+/// a router does when its buffer is full.
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(400);
 
 /// The source and the destination of a packet.
 pub(super) type Direction = (Ipv4Addr, Ipv4Addr);
@@ -50,6 +53,8 @@ pub struct LinkFault {
     pub jitter: Duration,
     /// The probability that a packet arrives twice.
     pub duplicate: f64,
+    /// The bandwidth in kilobits per second. See [`super::Switch::use_small_packets`].
+    pub kbit: Option<u32>,
 }
 
 /// Checks whether this machine can delay packets: creates such links and removes them.
@@ -79,6 +84,7 @@ impl RelayedLink {
             faults,
             delayed: BinaryHeap::new(),
             sequence: 0,
+            queues: BTreeMap::new(),
         };
         let (stop, stopped) = oneshot::channel::<()>();
         let relaying = thread::spawn(move || {
@@ -124,6 +130,27 @@ struct Relay {
     faults: Arc<Mutex<NetworkFaults>>,
     delayed: BinaryHeap<DelayedPacket>,
     sequence: u64,
+    queues: BTreeMap<Direction, Queue>,
+}
+
+/// The packets that are waiting for one direction of a link with limited bandwidth.
+#[derive(Default)]
+struct Queue {
+    /// When the last of them will have been transmitted.
+    busy_until: Option<Instant>,
+}
+
+impl Queue {
+    /// Returns when the packet will have been transmitted, or `None` if the queue is full.
+    fn push(&mut self, now: Instant, bytes: usize, kbit: u32) -> Option<Instant> {
+        let start = self.busy_until.map_or(now, |until| until.max(now));
+        if start - now > QUEUE_DELAY_MAX {
+            return None;
+        }
+        let transmission = Duration::from_millis(8 * bytes as u64).checked_div(kbit)?;
+        self.busy_until = Some(start + transmission);
+        self.busy_until
+    }
 }
 
 impl Relay {
@@ -147,12 +174,19 @@ impl Relay {
     }
 
     fn delay(&mut self, packet: &[u8]) {
-        let fault = direction_of(packet).and_then(|it| self.faults.lock().links.get(&it).copied());
+        let direction = direction_of(packet);
+        let fault = direction.and_then(|it| self.faults.lock().links.get(&it).copied());
         let fault = fault.unwrap_or_default();
+        let mut sent_at = Instant::now();
+        if let Some((direction, kbit)) = direction.zip(fault.kbit) {
+            let queue = self.queues.entry(direction).or_default();
+            let Some(transmitted_at) = queue.push(sent_at, packet.len(), kbit) else { return };
+            sent_at = transmitted_at;
+        }
         let times = if rand::random_bool(fault.duplicate) { 2 } else { 1 };
         for _ in 0..times {
             let more = fault.jitter.mul_f64(rand::random());
-            let due = Instant::now() + fault.extra + more;
+            let due = sent_at + fault.extra + more;
             self.sequence += 1;
             self.delayed.push(Reverse((due, self.sequence, packet.to_vec())));
         }
@@ -179,6 +213,17 @@ fn direction_of(packet: &[u8]) -> Option<Direction> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_narrow_link_queues_packets_and_drops_the_excess() {
+        let now = Instant::now();
+        let mut queue = Queue::default();
+        let due: Vec<_> = (0..50).filter_map(|_| queue.push(now, 1_250, 1_000)).collect();
+        assert_eq!(due.len(), 41);
+        assert_eq!(due[1] - now, Duration::from_millis(20));
+        let later = now + Duration::from_secs(1);
+        assert_eq!(queue.push(later, 1_250, 1_000), Some(later + Duration::from_millis(10)));
+    }
 
     #[test]
     fn the_direction_of_a_packet_is_parsed() {

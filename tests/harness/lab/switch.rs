@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
 use itertools::Itertools;
@@ -161,6 +162,7 @@ pub struct Switch {
     namespace: String,
     link_kind: LinkKind,
     relayed_links: Mutex<Vec<RelayedLink>>,
+    has_small_packets: AtomicBool,
     /// The namespace that has each address.
     owners: Mutex<BTreeMap<Ipv4Addr, String>>,
 }
@@ -177,6 +179,7 @@ impl Switch {
             namespace,
             link_kind,
             relayed_links: Mutex::default(),
+            has_small_packets: AtomicBool::new(false),
             owners: Mutex::default(),
         };
         let table = TABLE.replace("NODE", &Port::set(Some(Port::Node)));
@@ -228,6 +231,18 @@ impl Switch {
             .lock()
             .forgotten
             .extend(sockets.lines().filter_map(ends_of).filter(is_affected));
+        Ok(())
+    }
+
+    /// Gives all existing hosts the MTU of Ethernet. A single packet of the size that relayed links
+    /// normally use would occupy a link of 1 Mbit/s for a quarter of a second.
+    pub fn use_small_packets(&self) -> io::Result<()> {
+        if self.has_small_packets.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
+        for namespace in self.owners.lock().values().unique() {
+            run("ip", &["-n", namespace, "link", "set", "eth0", "mtu", "1500"])?;
+        }
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 //! `MEASURE_ROUNDS=10` sets the number of rounds for each figure. A round is either one sample or a
 //! two-second period.
 
+mod blips;
 mod by_hand;
 mod overhead;
 mod patroni;

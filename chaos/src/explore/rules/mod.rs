@@ -20,7 +20,6 @@ use serde::Serialize;
 use super::record::Record;
 
 pub use r1_promise_kept::limit;
-pub use r4_others_do_no_harm::spoiled_by_busy_machine;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Display)]
 #[display("{rule}: {what}")]
@@ -47,6 +46,13 @@ pub fn judge(record: &Record) -> Vec<BrokenRule> {
         ("R11", r11_transactions_are_isolated::check(record)),
     ];
     found.into_iter().filter_map(|(rule, what)| Some(BrokenRule { rule, what: what? })).collect()
+}
+
+/// Why a kill or a failover in this run cannot be blamed on the cluster.
+#[must_use]
+pub fn spoiled_by_busy_machine(record: &Record) -> Option<String> {
+    r4_others_do_no_harm::spoiled_by_busy_machine(record)
+        .or_else(|| r8_no_worse_than_one_server::spoiled_by_busy_machine(record))
 }
 
 fn seconds(span: Duration) -> String {
@@ -78,7 +84,7 @@ mod testing {
             rounds: vec![Round {
                 fault: "host-lost".into(),
                 promise: Promise { writes_continue: true, ..Promise::default() },
-                limit: limit(false, Duration::from_secs(15)),
+                limit: r1_promise_kept::WRITABLE_WITHIN,
                 fault_span: span(10_000, 40_000),
                 ended: Duration::from_secs(45),
                 ..Round::default()

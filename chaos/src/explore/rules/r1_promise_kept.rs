@@ -1,21 +1,32 @@
 //! **R1 the promise is kept.** If `status` predicted that writes would continue, they resume within
-//! 5 s (plus `unresponsive_ms` if the primary merely hangs). If `status` gave a time estimate, the
-//! failover takes at most twice that long plus 2 s. If it predicted that writes would stop, it must
-//! have given the reason.
+//! 5 s with the lowest `failover_timeout_ms`. A higher timeout adds the difference after a crash,
+//! and a primary that merely hangs adds `unresponsive_ms` instead. If `status` gave a time
+//! estimate, the failover takes at most twice that long plus 2 s. If it predicted that writes would
+//! stop, it must have given the reason.
 
 use std::time::Duration;
 
+use pg_replica_protocol::control::Timing;
+
 use super::seconds;
+use crate::cluster_under_test::FASTEST_FAILOVER_TIMEOUT_MS;
 use crate::explore::action::{Effect, FaultKind};
 use crate::explore::record::{Record, Round};
 
-const WRITABLE_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const WRITABLE_WITHIN: Duration = Duration::from_secs(5);
 const FORECAST_MARGIN: Duration = Duration::from_secs(2);
 
 /// How long writes may stop after a fault.
 #[must_use]
-pub fn limit(only_hangs: bool, unresponsive: Duration) -> Duration {
-    if only_hangs { WRITABLE_WITHIN + unresponsive } else { WRITABLE_WITHIN }
+pub fn limit(kind: FaultKind, only_hangs: bool, timing: &Timing) -> Duration {
+    if only_hangs {
+        return WRITABLE_WITHIN + timing.unresponsive();
+    }
+    if kind != FaultKind::Crash {
+        return WRITABLE_WITHIN;
+    }
+    let patience_ms = timing.failover_timeout_ms.saturating_sub(FASTEST_FAILOVER_TIMEOUT_MS);
+    WRITABLE_WITHIN + Duration::from_millis(patience_ms)
 }
 
 pub(super) fn check(record: &Record) -> Option<String> {
@@ -51,7 +62,11 @@ fn check_round(record: &Record, round: &Round) -> Option<String> {
 fn forecast_limit(round: &Round) -> Option<Duration> {
     let is_failover = matches!(round.kind, FaultKind::Crash | FaultKind::Switchover);
     let expected = round.promise.expected.filter(|_| is_failover)?;
-    Some(2 * expected + FORECAST_MARGIN + round.limit.saturating_sub(WRITABLE_WITHIN))
+    let limit = 2 * expected + FORECAST_MARGIN;
+    if round.only_hangs {
+        return Some(limit + round.limit.saturating_sub(WRITABLE_WITHIN));
+    }
+    Some(limit)
 }
 
 #[cfg(test)]
@@ -80,9 +95,19 @@ mod tests {
     fn a_primary_that_only_hangs_gets_more_time() {
         for (ms, expected) in [(19_000, false), (21_000, true)] {
             let mut record = run_with_outage(ms);
-            record.rounds[0].limit = limit(true, Duration::from_secs(15));
+            record.rounds[0].limit = limit(FaultKind::Crash, true, &Timing::default());
             assert_eq!(check(&record).is_some(), expected);
         }
+    }
+
+    #[test]
+    fn the_failover_timeout_extends_only_the_limit_after_a_crash() {
+        let limit_ms = |kind, failover_timeout_ms| {
+            limit(kind, false, &Timing { failover_timeout_ms, ..Timing::default() }).as_millis()
+        };
+        assert_eq!(limit_ms(FaultKind::Crash, 200), 5_000);
+        assert_eq!(limit_ms(FaultKind::Crash, 2_000), 6_800);
+        assert_eq!(limit_ms(FaultKind::Switchover, 2_000), 5_000);
     }
 
     #[test]

@@ -9,7 +9,9 @@ use super::seconds;
 use crate::explore::action::Effect;
 use crate::explore::record::{Prelude, Record, Span};
 
-/// A machine that stands still for this long within one lease can cost a healthy primary its lease.
+/// With the lowest `failover_timeout_ms`, a machine that stands still for this long within one
+/// lease can cost a healthy primary its role. A higher timeout raises the limit to half of itself,
+/// because the clients do not notice every stall.
 const STALL_MAX: Duration = Duration::from_millis(300);
 const LEASE: Duration = Duration::from_secs(2);
 
@@ -20,15 +22,15 @@ pub(super) fn check(record: &Record) -> Option<String> {
 }
 
 /// Why a kill or a failover in this run cannot be blamed on its actions.
-#[must_use]
-pub fn spoiled_by_busy_machine(record: &Record) -> Option<String> {
+pub(super) fn spoiled_by_busy_machine(record: &Record) -> Option<String> {
     let before_fault = record.stalls.iter().filter(|stall| {
         let Span { from, to } = record.prelude.span;
         stall.to > from && stall.from < to
     });
     let in_a_lease =
         |it: &Span| Span { from: it.from, to: it.from + LEASE }.covered_by(&record.stalls);
-    let longest = before_fault.map(in_a_lease).max().filter(|it| *it > STALL_MAX)?;
+    let stall_max = STALL_MAX.max(record.failover_timeout / 2);
+    let longest = before_fault.map(in_a_lease).max().filter(|it| *it > stall_max)?;
     Some(format!("{}, but the machine stood still for {}", harm(record)?, seconds(longest)))
 }
 

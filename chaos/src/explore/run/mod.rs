@@ -1,7 +1,8 @@
-//! A single run of `chaos explore`. It starts the cluster, performs the actions, makes the primary
-//! fail, reverts everything, and waits for recovery. This module only records observations, which
-//! `explore/rules` then checks.
+//! A single run of `chaos explore`. It starts the cluster, injects a blip, performs the actions,
+//! makes the primary fail, reverts everything, and waits for recovery. This module only records
+//! observations, which `explore/rules` then checks.
 
+mod blip;
 mod copies;
 mod gauges;
 mod healing;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools;
-use pg_replica_protocol::control::Accuracy;
+use pg_replica_protocol::control::{Accuracy, Timing};
 use pg_replica_protocol::ids::{NodeId, UnixTime};
 use rustix::process::Pid;
 use serde::Deserialize;
@@ -84,6 +85,7 @@ impl<'a> Explorer<'a> {
                 && catalog.named(&step.name).inject.contains(&Injection::DataDiskFull)
         };
         let mut record = Record {
+            failover_timeout: world.plan.cluster.timing.failover_timeout(),
             effects: plan.effects(catalog),
             may_take_base_backup: plan.everything(catalog).any(destroys)
                 || plan.steps.iter().any(fills_all_disks),
@@ -153,6 +155,12 @@ impl<'a> Explorer<'a> {
             return Ok(());
         }
         let repairs = self.world.repairs_since((0, 0));
+        if let Some(blip) = self.plan.blip {
+            self.run_blip(blip).await?;
+            if self.record.unhealed.is_some() {
+                return Ok(());
+            }
+        }
         let watch = self.watch_status();
         self.do_actions().await?;
         let faults: Vec<&String> = self.plan.fault_of_each_round().collect();
@@ -232,7 +240,7 @@ impl<'a> Explorer<'a> {
         self.do_steps(false).await?;
         sleep(if self.record.prelude.is_privileged { NOTICE } else { HARM }).await;
         self.record.failed_checks = self.failed_checks(|action| action.check.as_ref()).await;
-        let limit = self.world.now() + rules::limit(true, self.unresponsive());
+        let limit = self.world.now() + rules::limit(FaultKind::Crash, true, self.timing());
         if !self.world.wait_until(limit, || self.is_writable()).await {
             self.record.prelude.stoppage = Some(self.promise().await);
         }
@@ -262,7 +270,7 @@ impl<'a> Explorer<'a> {
         let Action { may, kind, .. } = self.catalog.named(fault);
         let only_hangs = may.contains(&Effect::Hang);
         let spares_open_sessions = may.contains(&Effect::SpareOpenSessions);
-        let limit = rules::limit(only_hangs, self.unresponsive());
+        let limit = rules::limit(*kind, only_hangs, self.timing());
         let (promise, primary) = (self.promise().await, self.world.primary());
         let first = if is_last { 0 } else { self.done.len() };
         self.do_steps(true).await?;
@@ -304,6 +312,7 @@ impl<'a> Explorer<'a> {
             ended_servers,
             promise,
             limit,
+            only_hangs,
             spares_open_sessions,
             primary_stayed,
             fault_span,
@@ -387,8 +396,8 @@ impl<'a> Explorer<'a> {
         longest_gap(&self.gauges.commits.lock(), lately).length() < GAP_MAX
     }
 
-    fn unresponsive(&self) -> Duration {
-        Duration::from_millis(self.world.plan.cluster.timing.unresponsive_ms)
+    fn timing(&self) -> &Timing {
+        &self.world.plan.cluster.timing
     }
 
     fn postmasters(&self) -> Vec<(NodeId, Pid)> {

@@ -184,7 +184,7 @@ impl<'a> Explorer<'a> {
     }
 
     /// The standbys are in the order that `chance` chooses, and the primary is the last.
-    fn members_at(&self, place: Place, chance: u64) -> Vec<NodeId> {
+    pub(super) fn members_at(&self, place: Place, chance: u64) -> Vec<NodeId> {
         let (servers, primary) = (self.servers(), self.world.primary());
         let standbys = servers.iter().copied().filter(|node| Some(*node) != primary);
         let hosts = self.world.all_hosts().into_iter();

@@ -114,8 +114,6 @@ spec:
             {{- end }}
             - {name: CLUSTER_SECRET_FILE, value: /run/secrets/cluster/cluster}
             - {name: POSTGRES_PASSWORD_FILE, value: /run/secrets/cluster/password}
-            # Used until the job in settings.yaml has applied leaseMs.
-            - {name: CLUSTER_LEASE_MS, value: "2000"}
             # Kubernetes updates a pod even if another member is down, so pg_replica delays its shutdown until that
             # member is back.
             - {name: PG_REPLICA_STOP_WAIT_MS, value: "840000"}

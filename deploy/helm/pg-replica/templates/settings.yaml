@@ -1,5 +1,5 @@
 {{- $named := pick .Values "mode" "parameters" "hba" (ternary "" "backup" .Values.restore.noBackups) }}
-{{- $settings := mergeOverwrite (dict "allow_single_copy" .Values.allowSingleCopy "timing" (dict "lease_ms" (int .Values.leaseMs))) .Values.settings $named }}
+{{- $settings := mergeOverwrite (dict "allow_single_copy" .Values.allowSingleCopy "timing" (dict "failover_timeout_ms" (int .Values.failoverTimeoutMs))) .Values.settings $named }}
 {{- $labels := include "pg-replica.labels" (list $ "job") }}
 apiVersion: v1
 kind: Secret

@@ -190,17 +190,17 @@ mod tests {
     use super::super::testing::{
         assert_no_violation, assert_violation, commit, ms, primary, sync_commit,
     };
-    use super::super::view::{Exemption, Promise, Window};
+    use super::super::view::{Exemption, Window};
     use super::*;
 
-    fn frozen(commit_fence: bool) -> Exemptions {
+    fn frozen() -> Exemptions {
         let window = Window {
             node: Some(NodeId(1)),
-            exemption: Exemption::HostFrozen,
+            exemption: Exemption::HostFrozenWithClock,
             from: ms(0),
             until: ms(1_000),
         };
-        Exemptions { promise: Promise { commit_fence }, windows: vec![window] }
+        Exemptions { windows: vec![window] }
     }
 
     fn after_newer(late: &Acknowledged, exemptions: &Exemptions) -> Findings {
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_late_commit_that_the_guarantee_allows_is_counted() {
-        let findings = after_newer(&commit(35, 1, 1, 3), &frozen(false));
+        let findings = after_newer(&commit(35, 1, 1, 3), &frozen());
         assert_no_violation(&findings);
         assert_eq!(findings.late_acknowledgments, 1);
     }
@@ -246,24 +246,18 @@ mod tests {
         let both = WorldView { servers: vec![primary(1, 1), primary(2, 2)] };
         let one = WorldView { servers: vec![primary(2, 2)] };
         for (at, view) in [(100, &both), (400, &both), (700, &one), (900, &both)] {
-            check.check_servers(ms(at), view, &frozen(false), &mut findings);
+            check.check_servers(ms(at), view, &frozen(), &mut findings);
         }
         assert_no_violation(&findings);
         assert_eq!(findings.overlap_longest, ms(600));
-        check.check_servers(ms(1_001), &both, &frozen(false), &mut findings);
-        check.check_servers(ms(1_100), &both, &frozen(false), &mut findings);
+        check.check_servers(ms(1_001), &both, &frozen(), &mut findings);
+        check.check_servers(ms(1_100), &both, &frozen(), &mut findings);
         assert_violation(&findings, Invariant::I1, "n1 as primary of e1 could acknowledge");
     }
 
     #[test]
-    fn a_frozen_host_with_a_commit_fence_is_not_exempt() {
-        let findings = after_newer(&commit(30, 1, 1, 3), &frozen(true));
-        assert_violation(&findings, Invariant::I1, "n1 acknowledged");
-    }
-
-    #[test]
     fn a_commit_that_waited_for_standbys_is_never_exempt() {
-        let findings = after_newer(&sync_commit(30, 1, 1, 3), &frozen(false));
+        let findings = after_newer(&sync_commit(30, 1, 1, 3), &frozen());
         assert_violation(&findings, Invariant::I1, "n1 acknowledged");
     }
 

@@ -1,15 +1,15 @@
-//! **I5 self-fencing.** A primary never acknowledges a commit after its lease has expired.
+//! **I5 self-fencing.** A primary never acknowledges a commit or answers a read without a lease.
 //!
-//! **Check.** Any server that acknowledges a commit, or could do so, must hold a valid lease for
-//! its epoch. Expiry is checked strictly against true time. In addition to the regular checks, all
-//! servers are checked immediately after each lease expires.
+//! **Check.** Any primary that does either, or could acknowledge a commit, must hold a valid lease
+//! for its epoch. Expiry is checked strictly against true time. In addition to the regular checks,
+//! all servers are checked immediately after each lease expires.
 //!
 //! **How a lease is measured.** A lease starts when the simulator sees the renewal request leave
 //! the node, and lasts for the configured duration on that node's clock. The node's own calculation
 //! is ignored.
 //!
-//! **Assumptions.** The guarantee does not cover some faults, such as a frozen host without a
-//! commit fence (see `Exemption`). Under those faults, late commits are counted but are not
+//! **Assumptions.** The guarantee does not cover some faults, such as a host that is frozen
+//! with its clock (see `Exemption`). Under those faults, late commits are counted but are not
 //! violations.
 //!
 //! **Tested by** the unit tests below and the mutants for I5 in `docs/internals/proof.md`.
@@ -86,6 +86,21 @@ impl SelfFencing {
         }
     }
 
+    pub(super) fn read(
+        &self,
+        at: Duration,
+        server: NodeId,
+        epoch: Epoch,
+        exemptions: &Exemptions,
+        findings: &mut Findings,
+    ) {
+        let has_lease = self.until(server, epoch).is_some_and(|until| at <= until);
+        if !has_lease && !exemptions.covers(server, at) {
+            let what = format!("{server} answered a read without a lease for {epoch}");
+            findings.add_violation(Invariant::I5, at, what);
+        }
+    }
+
     pub(super) fn acknowledged(
         &self,
         ack: &Acknowledged,
@@ -148,6 +163,17 @@ mod tests {
     }
 
     #[test]
+    fn a_read_after_the_lease_is_reported() {
+        let mut check = SelfFencing::default();
+        let mut findings = Findings::default();
+        check.lease(NodeId(1), Epoch(1), ms(2_000));
+        check.read(ms(2_000), NodeId(1), Epoch(1), &Exemptions::default(), &mut findings);
+        assert_no_violation(&findings);
+        check.read(ms(2_001), NodeId(1), Epoch(1), &Exemptions::default(), &mut findings);
+        assert_violation(&findings, Invariant::I5, "answered a read without a lease");
+    }
+
+    #[test]
     fn a_commit_without_any_lease_is_reported() {
         let mut findings = Findings::default();
         let check = SelfFencing::default();
@@ -181,8 +207,7 @@ mod tests {
             from: ms(1_000),
             until: ms(4_000),
         };
-        let findings =
-            acknowledged_at(2_500, &Exemptions { windows: vec![window], ..Exemptions::default() });
+        let findings = acknowledged_at(2_500, &Exemptions { windows: vec![window] });
         assert_no_violation(&findings);
         assert_eq!(findings.late_acknowledgments, 1);
     }

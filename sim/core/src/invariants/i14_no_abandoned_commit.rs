@@ -60,7 +60,7 @@ impl NoAbandonedCommit {
             // The current lease was granted for longer, which would make it look more recent.
             self.intact = None;
         }
-        let age_max = Duration::from_millis(control.settings.timing.suspect_ms * 3 / 4);
+        let age_max = control.settings.timing.shortest_suspect() * 3 / 4;
         let is_intact = server.is_some_and(|server| server.is_intact)
             && lease_end.is_some_and(|end| at + lease <= end + age_max);
         let epoch = control.elected.epoch;

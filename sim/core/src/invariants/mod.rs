@@ -1,4 +1,4 @@
-//! The invariants I1 to I14, one file each, and the oracle that passes facts to them.
+//! The invariants I1 to I15, one file each, and the oracle that passes facts to them.
 //!
 //! The simulator reports each fact to the [`Oracle`] as it happens, in true time. It also passes in
 //! the state of all servers about ten times a second, and whenever a server changes. Each check is
@@ -8,7 +8,7 @@
 //!
 //! Some faults are not covered by the guarantee (`docs/internals/proof.md`), for example a host
 //! that is frozen together with its clock in `async` mode. The effect of such a fault is measured
-//! rather than treated as a violation. See [`Promise`] and [`Exemption`].
+//! rather than treated as a violation. See [`Exemption`].
 
 mod i01_single_writer;
 mod i02_one_primary;
@@ -24,6 +24,7 @@ mod i11_event_log;
 mod i12_routed_commits;
 mod i13_core_progress;
 mod i14_no_abandoned_commit;
+mod i15_no_needless_intervention;
 mod oracle;
 mod rare;
 #[cfg(test)]
@@ -36,8 +37,9 @@ use std::time::Duration;
 pub(crate) use i12_routed_commits::{Told, untrue_answer};
 pub(crate) use i13_core_progress::{CoreData, forecast_limit, why_core_must_wait};
 pub use i13_core_progress::{CoreProgress, Progress};
-pub use oracle::{GUARD_WAKES_WITHIN, Oracle, Summary};
-pub use view::{Exemption, Healed, Promise, RequestAnswer, ServerView, WorldView};
+pub use i15_no_needless_intervention::{Conditions, Intervention};
+pub use oracle::{Oracle, Summary};
+pub use view::{Exemption, Healed, RequestAnswer, ServerView, WorldView};
 
 /// How many violations of a run are stored. The first ones explain a failure; later ones repeat
 /// them.
@@ -58,6 +60,7 @@ pub enum Invariant {
     I10,
     I11,
     I14,
+    I15,
 }
 
 impl fmt::Display for Invariant {

@@ -9,12 +9,13 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Applied, Command, ControlState};
+use pg_replica_protocol::control::{Applied, Command, ControlState, SyncConfig};
 use pg_replica_protocol::ha::{Divergence, RaftView};
 use pg_replica_protocol::ids::{CommandId, Epoch, NodeId};
 
-use crate::record::facts::{Acknowledged, Fact, FactSink, Row};
+use crate::record::facts::{Acknowledged, DELIBERATE_STOPS, Fact, FactSink, Row};
 use crate::record::sometimes::{RareState, Reached};
+use crate::scenario::Fault;
 
 use super::i01_single_writer::SingleWriter;
 use super::i02_one_primary::{NewPrimary, OnePrimary};
@@ -28,12 +29,10 @@ use super::i09_liveness::Liveness;
 use super::i10_answers::Answers;
 use super::i11_event_log::EventLog;
 use super::i14_no_abandoned_commit::NoAbandonedCommit;
+use super::i15_no_needless_intervention::{Conditions, Intervention, NoNeedlessIntervention};
 use super::rare::RareStates;
-use super::view::{Exemption, Exemptions, Healed, Promise, RequestAnswer, Window, WorldView};
+use super::view::{Exemption, Exemptions, Healed, RequestAnswer, Window, WorldView};
 use super::{Findings, Violation};
-
-/// How late a guard may wake up after a freeze: slightly more than the longest delay in the model.
-pub const GUARD_WAKES_WITHIN: Duration = Duration::from_millis(20);
 
 /// The numbers of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,6 +76,7 @@ struct Inner {
     answers: Answers,
     event_log: EventLog,
     no_abandoned_commit: NoAbandonedCommit,
+    no_needless_intervention: NoNeedlessIntervention,
     rare: RareStates,
     raft_views: BTreeMap<NodeId, RaftView>,
     ineligible: Option<(Epoch, NodeId)>,
@@ -96,10 +96,8 @@ impl fmt::Debug for Oracle {
 
 impl Oracle {
     /// An oracle for a run. `true_time` returns the time of the simulated world.
-    pub fn new(promise: Promise, true_time: impl Fn() -> Duration + Send + Sync + 'static) -> Self {
-        let inner =
-            Inner { exemptions: Exemptions { promise, windows: Vec::new() }, ..Inner::default() };
-        Self { inner: Mutex::new(inner), true_time: Box::new(true_time) }
+    pub fn new(true_time: impl Fn() -> Duration + Send + Sync + 'static) -> Self {
+        Self { inner: Mutex::default(), true_time: Box::new(true_time) }
     }
 
     /// A member has reached a control state.
@@ -163,24 +161,21 @@ impl Oracle {
         inner.raft_views.remove(&node);
     }
 
-    /// A host continues that was frozen since `since`. The guarantee covers this freeze unless the
-    /// lease ended during it, and only until the lease would have ended on the host's own clock.
+    /// A host continues that was frozen since `since`. If its clock was frozen too, the guarantee
+    /// does not cover the time until the lease ends on that clock.
     pub fn thawed(&self, node: NodeId, since: Duration, with_clock: bool) {
         let at = (self.true_time)();
         let inner = &mut *self.lock();
         let Some(lease_end) = inner.self_fencing.last_end(node) else { return };
-        // On the host's own clock, each freeze of that clock has moved the end of the lease.
-        let with_its_clock = Exemption::HostFrozenWithClock;
-        let windows = inner.exemptions.windows.iter();
-        let earlier = windows.filter(|it| it.node == Some(node) && it.exemption == with_its_clock);
-        let lease_end = earlier.map(|it| it.until).fold(lease_end, Duration::max);
-        let (exemption, until) = if with_clock {
-            (with_its_clock, lease_end + at.saturating_sub(since))
-        } else if (since..=at + GUARD_WAKES_WITHIN).contains(&lease_end) {
-            (Exemption::HostFrozen, at + GUARD_WAKES_WITHIN)
-        } else {
+        if !with_clock {
             return;
-        };
+        }
+        // On the host's own clock, each freeze of that clock has moved the end of the lease.
+        let exemption = Exemption::HostFrozenWithClock;
+        let windows = inner.exemptions.windows.iter();
+        let earlier = windows.filter(|it| it.node == Some(node) && it.exemption == exemption);
+        let lease_end = earlier.map(|it| it.until).fold(lease_end, Duration::max);
+        let until = lease_end + at.saturating_sub(since);
         inner.exemptions.windows.push(Window { node: Some(node), exemption, from: at, until });
     }
 
@@ -235,6 +230,30 @@ impl Oracle {
         let leader = leader.filter(|(_, view)| view.voters.len() != 1).map(|(node, _)| *node);
         inner.liveness.set_raft_leader(leader);
         inner.liveness.check_servers(at, view, &mut inner.findings);
+    }
+
+    /// I15: the event with this index has begun.
+    pub fn fault_began(&self, event: usize, fault: &Fault) {
+        let at = (self.true_time)();
+        self.lock().no_needless_intervention.fault_began(at, event, fault);
+    }
+
+    pub fn fault_ended(&self, event: usize) {
+        let at = (self.true_time)();
+        self.lock().no_needless_intervention.fault_ended(at, event);
+    }
+
+    /// I15: called ten times a second.
+    pub fn conditions(&self, conditions: Conditions) {
+        let at = (self.true_time)();
+        let inner = &mut *self.lock();
+        inner.no_needless_intervention.tick(at, &inner.newest, conditions);
+    }
+
+    /// I15: an intervention that neither a server nor the Raft log shows.
+    pub fn intervened(&self, intervention: Intervention) {
+        let at = (self.true_time)();
+        self.lock().intervened(at, intervention);
     }
 
     /// All faults have ended: the cluster has to accept requests from now on.
@@ -388,6 +407,7 @@ impl Inner {
         match fact {
             Fact::Acknowledged(ack) => self.acknowledged(ack),
             Fact::Read { server, epoch, unacknowledged, sync, .. } => {
+                self.self_fencing.read(at, *server, *epoch, &self.exemptions, &mut self.findings);
                 if sync.confirmations > 0 || self.durability.is_single_copy(*epoch) {
                     self.durability.read(at, *server, *epoch, unacknowledged);
                 }
@@ -408,8 +428,15 @@ impl Inner {
             Fact::Attached { standby, is_copy: true, primary, .. } => {
                 Durability::copy_attached(at, *standby, *primary, &mut self.findings);
             }
-            Fact::ProcessEnded { .. } | Fact::Attached { .. } | Fact::CommitRefused { .. } => {}
+            Fact::ProcessEnded { server, by, .. } if DELIBERATE_STOPS.contains(by) => {
+                self.intervened(at, Intervention::StopServer(*server));
+            }
+            Fact::ProcessEnded { .. } | Fact::Attached { .. } | Fact::WaitedForLease { .. } => {}
         }
+    }
+
+    fn intervened(&mut self, at: Duration, intervention: Intervention) {
+        self.no_needless_intervention.check(at, intervention, &self.newest, &mut self.findings);
     }
 
     fn acknowledged(&mut self, ack: &Acknowledged) {
@@ -484,6 +511,12 @@ impl Inner {
         if *applied == Applied::Done {
             self.bounded_loss.elected(at, command, &self.newest, &mut self.findings);
             self.no_abandoned_commit.applied(at, command, &self.newest, &mut self.findings);
+            if let Command::EndEpoch { epoch, .. } | Command::StepDown { epoch, .. } = command {
+                self.intervened(at, Intervention::EndEpoch(*epoch));
+            }
+            if let Command::ProposeSync { target: SyncConfig::SingleCopy { .. }, .. } = command {
+                self.intervened(at, Intervention::SingleCopy);
+            }
         }
     }
 
@@ -504,7 +537,7 @@ mod tests {
     use pg_replica_protocol::ids::SystemId;
 
     fn oracle() -> Oracle {
-        Oracle::new(Promise::default(), || ms(100))
+        Oracle::new(|| ms(100))
     }
 
     fn became(server: u64, epoch: u64, numbers: &[u64]) -> Fact {
@@ -565,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn a_freeze_is_exempt_only_if_the_lease_ended_during_it() {
+    fn a_freeze_is_exempt_only_if_it_stopped_the_clock() {
         let exempt_until = |since, lease_end, with_clock| {
             let oracle = oracle();
             oracle.lease(NodeId(1), Epoch(1), ms(lease_end));
@@ -575,8 +608,7 @@ mod tests {
             (0..1_000).filter(|at| covers(*at)).max()
         };
         assert_eq!(exempt_until(10, 400, false), None);
-        assert_eq!(exempt_until(10, 90, false), Some(120));
-        assert_eq!(exempt_until(10, 9, false), None);
+        assert_eq!(exempt_until(10, 90, false), None);
         assert_eq!(exempt_until(10, 400, true), Some(490));
     }
 
@@ -589,19 +621,6 @@ mod tests {
         }
         let covers = |at| oracle.lock().exemptions.covers(NodeId(1), ms(at));
         assert!(covers(510) && !covers(511));
-    }
-
-    #[test]
-    fn a_later_freeze_is_exempt_if_the_lease_ends_during_it_by_the_hosts_own_clock() {
-        let is_exempt = |lease_end| {
-            let oracle = oracle();
-            oracle.lease(NodeId(1), Epoch(1), ms(lease_end));
-            oracle.thawed(NodeId(1), ms(70), true);
-            oracle.thawed(NodeId(1), ms(90), false);
-            oracle.lock().exemptions.covers(NodeId(1), ms(120))
-        };
-        assert!(is_exempt(65));
-        assert!(!is_exempt(55));
     }
 
     #[test]

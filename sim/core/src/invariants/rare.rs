@@ -42,7 +42,7 @@ impl RareStates {
             Fact::ProcessEnded { server, .. } => {
                 self.running_primaries.remove(server);
             }
-            Fact::CommitRefused { .. } => self.reached.mark(RareState::CommitFenceRefusedCommit),
+            Fact::WaitedForLease { .. } => self.reached.mark(RareState::SessionWaitedForLease),
             Fact::Acknowledged(_)
             | Fact::Read { .. }
             | Fact::DirectoryReplaced { .. }

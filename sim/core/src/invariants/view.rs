@@ -45,19 +45,9 @@ pub struct WorldView {
     pub servers: Vec<ServerView>,
 }
 
-/// What the guarantee covers in this run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Promise {
-    /// Whether PostgreSQL itself checks the lease before it acknowledges a commit.
-    pub commit_fence: bool,
-}
-
 /// A fault that the guarantee does not cover in `async` mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exemption {
-    /// The whole host was frozen until after the end of its lease, with its guard. Its clock
-    /// continued.
-    HostFrozen,
     /// The whole host was frozen together with its clock.
     HostFrozenWithClock,
     /// Two clocks differed by more than `clock_rate_ppm`. This concerns every member, because the
@@ -77,7 +67,6 @@ pub(super) struct Window {
 /// All such times of a run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Exemptions {
-    pub(super) promise: Promise,
     pub(super) windows: Vec<Window>,
 }
 
@@ -88,13 +77,7 @@ impl Exemptions {
         self.windows.iter().any(|window| {
             let concerns = window.node.is_none_or(|n| n == node);
             let is_within = window.from <= at && at <= window.until;
-            let is_exempt = match window.exemption {
-                // The commit fence reads the clock, which has continued, and refuses after the
-                // freeze.
-                Exemption::HostFrozen => !self.promise.commit_fence,
-                Exemption::HostFrozenWithClock | Exemption::ClockBeyondRate => true,
-            };
-            concerns && is_within && is_exempt
+            concerns && is_within
         })
     }
 }

@@ -567,6 +567,9 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                     fault.jitter = fault.jitter.max(*delay / 2);
                 }
                 LinkFlaw::Latency { delay } => fault.extra = fault.extra.max(*delay),
+                LinkFlaw::Bandwidth { kbit } => {
+                    fault.kbit = Some(fault.kbit.map_or(*kbit, |other| other.min(*kbit)));
+                }
                 LinkFlaw::Reorder { percent } => {
                     let held = Duration::from_millis(u64::from(*percent));
                     fault.jitter = fault.jitter.max(held);

@@ -10,7 +10,8 @@ use super::durable::Marker;
 use super::process::RunningServer;
 use super::server::Core;
 use super::state::{Commit, Phase, Running, Timer, Walsender};
-use super::wire::{ClientRequest, ClientResponse, Link};
+use super::walsender::MESSAGE_BYTES_MAX;
+use super::wire::{ClientRequest, ClientResponse, Input, Link};
 use crate::record::facts::{Acknowledged, Fact, Row, UnacknowledgedRow};
 use crate::scenario::PostgresFlaw;
 use crate::streams::lock;
@@ -44,7 +45,11 @@ impl Running {
 }
 
 impl Core {
-    /// Whether the commit fence allows commits now. Always true if it is not loaded.
+    pub(super) fn is_fenced(&self, run: &Running) -> bool {
+        run.role == ServerRole::Primary && !self.fence_allows_commits(run)
+    }
+
+    /// Whether the commit fence allows commits now. Always true if it is turned off.
     pub(super) fn fence_allows_commits(&self, run: &Running) -> bool {
         if *lock(&self.revoked) == Some(run.epoch) {
             return false;
@@ -59,27 +64,47 @@ impl Core {
 
 impl RunningServer<'_> {
     /// Extends the lease of the commit fence.
-    pub(super) fn extend_lease(&mut self, epoch: Epoch, until: Moment) {
-        if self.run.lease.is_none_or(|held| held < (epoch, until)) {
-            self.run.lease = Some((epoch, until));
+    pub(super) fn extend_lease(&mut self, lease: (Epoch, Moment), logins_wait_until: Moment) {
+        if self.run.lease.is_some_and(|held| held >= lease) {
+            return;
+        }
+        self.run.lease = Some(lease);
+        self.run.logins_wait_until = logins_wait_until;
+        if self.run.role == ServerRole::Primary {
+            self.acknowledge_confirmed();
+            self.release_held();
+        }
+    }
+
+    /// Lets the waiting sessions look at the lease again.
+    pub(super) fn release_held(&mut self) {
+        for input in std::mem::take(&mut self.run.held) {
+            self.on_input(input);
         }
     }
 
     pub(super) fn on_connect(&mut self, link: Link) {
+        let is_fenced = self.core.is_fenced(self.run);
+        let wait = self.run.logins_wait_until.since(self.core.host.clock().now());
+        if is_fenced && self.run.is_writable() && !wait.is_zero() {
+            self.run.held.push(Input::Connect(link));
+            self.run.timers.cancel(Timer::LoginsDue);
+            self.run.timers.add(self.now + wait, Timer::LoginsDue);
+            return;
+        }
         let refused = match self.run.phase {
             Phase::Starting => Some("the database system is starting up"),
             Phase::Stopping { .. } => Some("the database system is shutting down"),
             Phase::Up if !self.run.accepts_clients => {
                 Some("the database system does not accept clients yet")
             }
+            Phase::Up if is_fenced => Some("this server has no valid lease"),
             Phase::Up => None,
         };
         match refused {
             Some(why) => link.send_to_client(0, ClientResponse::Closed(why.to_owned())),
             None => {
-                // The extension makes a session read-only if there is no lease at login.
-                let primary = self.run.role == ServerRole::Primary
-                    && self.core.fence_allows_commits(self.run);
+                let primary = self.run.role == ServerRole::Primary;
                 link.send_to_client(0, ClientResponse::Opened { primary });
                 self.run.sessions.insert(link.number, link);
             }
@@ -91,6 +116,12 @@ impl RunningServer<'_> {
             link.send_to_client(request, ClientResponse::Closed("no such session".to_owned()));
             return;
         }
+        // I5: without a lease, the server neither writes WAL nor answers.
+        if self.core.is_fenced(self.run) {
+            self.report_wait();
+            self.run.held.push(Input::ClientRequest(link, request, statement));
+            return;
+        }
         match statement {
             ClientRequest::Write(row) => self.write(link, request, row, None),
             ClientRequest::Routed(routed) => self.on_routed_request(link, request, routed),
@@ -100,6 +131,11 @@ impl RunningServer<'_> {
 
     /// A client has disconnected. Its commit continues to wait for standbys, as in PostgreSQL.
     pub(super) fn on_closed(&mut self, link: &Link) {
+        if !self.run.held.is_empty() {
+            // A waiting session does not notice, and still runs its statement.
+            self.run.held.push(Input::Closed(link.clone()));
+            return;
+        }
         self.run.sessions.remove(&link.number);
         for commit in &mut self.run.commits {
             if commit.link.as_ref().is_some_and(|session| session.number == link.number) {
@@ -125,15 +161,6 @@ impl RunningServer<'_> {
             link.send_to_client(request, ClientResponse::Refused(why.to_owned()));
             return;
         }
-        // I5: no WAL is written after the lease has ended.
-        if !self.core.fence_allows_commits(self.run) {
-            self.report_refusal();
-            link.send_to_client(
-                request,
-                ClientResponse::Refused("the lease of this primary has ended".to_owned()),
-            );
-            return;
-        }
         if self.flaws.has(PostgresFlaw::DiskFull) {
             self.crash("disk full");
             return;
@@ -148,6 +175,18 @@ impl RunningServer<'_> {
         let lsn = self.dir.append(self.run.epoch, Some(row), bytes);
         self.dir.mark(marker);
         self.run.commits.push_back(Commit { lsn, row, found, link: Some(link), request });
+        self.begin_flush();
+    }
+
+    /// Writes the WAL of a large transaction that has not committed yet.
+    pub(super) fn bulk_load(&mut self) {
+        const BYTES: u64 = 4 << 20;
+        if !self.run.is_writable() {
+            return;
+        }
+        for _ in 0..BYTES / MESSAGE_BYTES_MAX {
+            self.dir.append(self.run.epoch, None, MESSAGE_BYTES_MAX);
+        }
         self.begin_flush();
     }
 
@@ -183,6 +222,10 @@ impl RunningServer<'_> {
     pub(super) fn acknowledge_confirmed(&mut self) {
         let confirmed = self.run.confirmed(self.dir.flush_lsn());
         while self.run.commits.front().is_some_and(|commit| commit.lsn <= confirmed) {
+            // I5: the lease may have ended during the commit.
+            if self.core.is_fenced(self.run) {
+                return self.report_wait();
+            }
             let commit = self.run.commits.pop_front().expect("a commit was seen at the front");
             self.make_visible(&commit);
             self.answer_commit(commit);
@@ -201,16 +244,6 @@ impl RunningServer<'_> {
             self.keep_unacknowledged(commit.row);
             return;
         };
-        // I5: the lease may have ended during the wait. The commit stands, but it is not
-        // acknowledged.
-        if !self.core.fence_allows_commits(self.run) {
-            self.report_refusal();
-            self.keep_unacknowledged(commit.row);
-            self.run.sessions.remove(&link.number);
-            let why = "the lease of this primary ended during the commit";
-            link.send_to_client(commit.request, ClientResponse::Closed(why.to_owned()));
-            return;
-        }
         self.core.registry.acknowledge(commit.row);
         self.run.client_commits += u64::from(link.is_remote());
         if commit.row.is_direct() {
@@ -241,8 +274,8 @@ impl RunningServer<'_> {
         }
     }
 
-    fn report_refusal(&self) {
-        self.core.report(Fact::CommitRefused { server: self.core.node, epoch: self.run.epoch });
+    fn report_wait(&self) {
+        self.core.report(Fact::WaitedForLease { server: self.core.node, epoch: self.run.epoch });
     }
 
     fn read(&mut self, link: &Link, request: u64) {

@@ -17,7 +17,7 @@ pub(super) enum Control {
     Checkpoint(Reply<()>),
     AcceptClients(Reply<()>),
     /// Let the commit fence acknowledge commits of this epoch until this time.
-    ExtendLease(Epoch, Moment, Reply<()>),
+    ExtendLease((Epoch, Moment), Moment, Reply<()>),
     /// Shut down in fast mode.
     StopFast,
 }

@@ -14,7 +14,7 @@ use pg_replica_protocol::rules::Rules;
 use crate::record::facts::Row;
 
 /// The end of the WAL after `initdb`.
-const FIRST_LSN: Lsn = Lsn(0x0150_0000);
+pub(super) const FIRST_LSN: Lsn = Lsn(0x0150_0000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {

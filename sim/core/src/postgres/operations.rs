@@ -31,7 +31,6 @@ use tokio::sync::oneshot;
 use super::control::{Control, Reply};
 use super::durable::Directory;
 use super::process::STALL_CHECK_INTERVAL;
-use super::receiver::UPSTREAM_SILENT_FOR_MAX;
 use super::server::Server;
 use super::session::WriteOutcome;
 use super::state::{Phase, Receiver, State, Walsender};
@@ -40,10 +39,10 @@ use super::wire::{Input, route_to};
 use super::{tools, upgrade};
 use crate::env::clock::{sleep, true_now};
 use crate::env::fabric::Port;
+use crate::record::facts::IMMEDIATE_STOP;
 use crate::record::facts::Row;
 use crate::scenario::PostgresFlaw;
 use crate::streams::lock;
-use pg_replica_protocol::postgres::WAL_SENDER_TIMEOUT;
 use pg_replica_protocol::rules::Rules;
 
 /// How long the node waits for a command.
@@ -422,11 +421,16 @@ impl Postgres for SimPostgres {
         self.command(Control::AcceptClients).await
     }
 
-    async fn extend_lease(&self, epoch: Epoch, until: Moment) -> Result<(), PostgresError> {
+    async fn extend_lease(
+        &self,
+        epoch: Epoch,
+        until: Moment,
+        logins_wait_until: Moment,
+    ) -> Result<(), PostgresError> {
         if !self.server.core().commit_fence {
             return Ok(());
         }
-        self.command(|reply| Control::ExtendLease(epoch, until, reply)).await
+        self.command(|reply| Control::ExtendLease((epoch, until), logins_wait_until, reply)).await
     }
 
     fn stop_commits(&self, epoch: Epoch) {
@@ -502,7 +506,7 @@ impl Postgres for SimPostgres {
             StopMode::Immediate => {
                 let typical = Duration::from_millis(50);
                 sleep(core.stream.long_tail(typical, Duration::from_millis(400))).await;
-                self.server.kill_process("immediate stop");
+                self.server.kill_process(IMMEDIATE_STOP);
                 // A process that waits for the disk acknowledges nothing, but it does not end.
                 self.outlast(PostgresFlaw::DiskStall).await;
             }
@@ -622,12 +626,11 @@ fn has_replied(walsender: &&Walsender) -> bool {
 
 fn wal_receiver(receiver: &Receiver, rules: Rules) -> Option<WalReceiver> {
     let silent_for = true_now().saturating_sub(receiver.last_message_at);
-    let is_overdue = silent_for > UPSTREAM_SILENT_FOR_MAX + WAL_SENDER_TIMEOUT;
     receiver.is_open().then(|| WalReceiver {
         upstream: receiver.upstream.node,
         epoch: receiver.upstream.epoch,
         silent_for,
-        is_stuck: is_overdue && rules.replace_stopped_receiver(),
+        is_stuck: receiver.unread.is_some() && rules.replace_stopped_receiver(),
         upstream_end: receiver.upstream_end,
         upstream_is_read_only: receiver.upstream_is_read_only,
         is_forwarded: receiver.upstream.is_forwarded,

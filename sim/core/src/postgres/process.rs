@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::ids::{Epoch, Timeline};
+use pg_replica_protocol::ids::{Epoch, Moment, Timeline};
 use pg_replica_protocol::postgres::{
     PostgresError, ServerRole, StartMode, SyncStandbys, TimelineOrigin,
 };
@@ -22,7 +22,7 @@ use super::state::{ActiveFlaws, Ending, Phase, Promotion, Running, State, Timer,
 use super::wire::{ClientResponse, Input, ReplicationMessage};
 use crate::env::clock::{TrueSleep, sleep_until_true, true_now};
 use crate::env::host::ProcessKind;
-use crate::record::facts::{Fact, UnacknowledgedRow};
+use crate::record::facts::{FAST_STOP, Fact, UnacknowledgedRow};
 use crate::scenario::PostgresFlaw;
 
 /// For so long after a checkpoint a shutdown has little to write.
@@ -253,7 +253,7 @@ impl Core {
 }
 
 impl RunningServer<'_> {
-    fn on_input(&mut self, input: Input) {
+    pub(super) fn on_input(&mut self, input: Input) {
         if self.flaws.has(PostgresFlaw::PostmasterHang) && input.needs_postmaster() {
             self.run.backlog.push(input);
             return;
@@ -289,7 +289,8 @@ impl RunningServer<'_> {
             Timer::Promoted => self.on_promoted(),
             Timer::Flushed => self.on_flushed(),
             Timer::Keepalive => self.on_keepalive_due(),
-            Timer::UpstreamSilence => self.on_upstream_silence(),
+            Timer::ReceiverStatus => self.on_status_due(),
+            Timer::LoginsDue => self.release_held(),
             Timer::Reconnect => self.on_reconnect(),
             Timer::Checkpointed => self.on_checkpointed(),
         }
@@ -318,8 +319,9 @@ impl RunningServer<'_> {
                 }
                 let _ = reply.send(up);
             }
-            Control::ExtendLease(epoch, until, reply) => {
-                let extended = self.check_up().map(|()| self.extend_lease(epoch, until));
+            Control::ExtendLease(lease, logins_wait_until, reply) => {
+                let extended =
+                    self.check_up().map(|()| self.extend_lease(lease, logins_wait_until));
                 let _ = reply.send(extended);
             }
             Control::StopFast => self.on_stop_fast(),
@@ -503,7 +505,7 @@ impl RunningServer<'_> {
         }
         let end = self.dir.flush_lsn();
         if self.run.walsenders.values().all(|walsender| walsender.flush_lsn >= end) {
-            self.run.ending = Some(Ending { clean: true, by: "fast stop" });
+            self.run.ending = Some(Ending { clean: true, by: FAST_STOP });
         }
     }
 }
@@ -520,6 +522,8 @@ impl Running {
             parameters: BTreeMap::default(),
             accepts_clients: false,
             lease: None,
+            logins_wait_until: Moment::default(),
+            held: Vec::new(),
             inbox: VecDeque::new(),
             backlog: Vec::new(),
             wake: Arc::default(),
@@ -564,7 +568,7 @@ impl Running {
 
     /// Closes the connections of the ended process, as the operating system does.
     fn close_connections(self) {
-        for input in self.inbox.into_iter().chain(self.backlog) {
+        for input in self.inbox.into_iter().chain(self.backlog).chain(self.held) {
             input.refuse();
         }
         for link in self.sessions.values() {

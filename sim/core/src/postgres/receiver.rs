@@ -15,7 +15,10 @@ use crate::record::facts::Fact;
 use crate::scenario::PostgresFlaw;
 
 /// `wal_receiver_timeout`.
-pub(super) const UPSTREAM_SILENT_FOR_MAX: Duration = Duration::from_secs(1);
+const UPSTREAM_SILENT_FOR_MAX: Duration = Duration::from_secs(60);
+
+/// `wal_receiver_status_interval`.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `wal_retrieve_retry_interval`.
 const RECONNECT_AFTER: Duration = Duration::from_millis(200);
@@ -89,6 +92,7 @@ impl RunningServer<'_> {
             upstream,
             connection: ReceiverConnection::Idle,
             last_message_at: self.now,
+            unacknowledged_since: None,
             diverges_at: None,
             upstream_end: None,
             upstream_is_read_only: false,
@@ -105,7 +109,8 @@ impl RunningServer<'_> {
         if is_stopped && receiver.is_open() {
             receiver.unread.get_or_insert_default();
         } else if let Some(unread) = receiver.unread.take() {
-            self.run.timers.add(self.now, Timer::UpstreamSilence);
+            self.run.timers.cancel(Timer::ReceiverStatus);
+            self.run.timers.add(self.now, Timer::ReceiverStatus);
             for (link, message) in unread {
                 self.on_replication_message(link, message);
             }
@@ -114,7 +119,7 @@ impl RunningServer<'_> {
 
     pub(super) fn drop_receiver(&mut self) {
         self.run.timers.cancel(Timer::Reconnect);
-        self.run.timers.cancel(Timer::UpstreamSilence);
+        self.run.timers.cancel(Timer::ReceiverStatus);
         if let Some(receiver) = self.run.receiver.take() {
             close_connection(&receiver.connection);
         }
@@ -172,12 +177,14 @@ impl RunningServer<'_> {
             system_id: self.dir.system_id,
             timeline: self.dir.origin().timeline,
             start: self.dir.written(),
+            timeout: receiver.upstream.timeout,
         };
         receiver.connection = ReceiverConnection::Connecting(link.clone());
         receiver.last_message_at = self.now;
+        receiver.unacknowledged_since = (!link.is_open()).then_some(self.now);
         link.send_to_server(Input::Attach(link.clone(), request));
-        self.run.timers.cancel(Timer::UpstreamSilence);
-        self.run.timers.add(self.now + UPSTREAM_SILENT_FOR_MAX, Timer::UpstreamSilence);
+        self.run.timers.cancel(Timer::ReceiverStatus);
+        self.run.timers.add(self.now + STATUS_INTERVAL, Timer::ReceiverStatus);
     }
 
     pub(super) fn on_replication_message(&mut self, link: Link, message: ReplicationMessage) {
@@ -241,14 +248,24 @@ impl RunningServer<'_> {
         }
     }
 
-    pub(super) fn on_upstream_silence(&mut self) {
+    /// Sends the status. The connection ends if TCP cannot deliver that for `tcp_user_timeout`, or
+    /// if no complete message arrives for `wal_receiver_timeout`.
+    pub(super) fn on_status_due(&mut self) {
         let Some(receiver) = &mut self.run.receiver else { return };
-        if matches!(receiver.connection, ReceiverConnection::Idle) || receiver.unread.is_some() {
+        let Some(link) = receiver.connection.link().filter(|_| receiver.unread.is_none()) else {
             return;
+        };
+        let since = receiver.unacknowledged_since.unwrap_or(self.now);
+        receiver.unacknowledged_since = (!link.is_open()).then_some(since);
+        let is_patient = self.core.rules.wait_for_slow_wal_message();
+        let silence_max = if is_patient { UPSTREAM_SILENT_FOR_MAX } else { STATUS_INTERVAL };
+        let mut deadline = receiver.last_message_at + silence_max;
+        if let Some(since) = receiver.unacknowledged_since {
+            deadline = deadline.min(since + receiver.upstream.timeout);
         }
-        let deadline = receiver.last_message_at + UPSTREAM_SILENT_FOR_MAX;
         if self.now < deadline {
-            self.run.timers.add(deadline, Timer::UpstreamSilence);
+            self.run.timers.add(deadline.min(self.now + STATUS_INTERVAL), Timer::ReceiverStatus);
+            self.confirm();
             return;
         }
         receiver.permanent = false;

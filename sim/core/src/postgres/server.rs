@@ -29,6 +29,7 @@ pub struct ServerConfig {
     pub stream: Stream,
     pub fact_sink: Arc<dyn FactSink>,
     pub registry: Registry,
+    /// `pg_replica.commit_fence`. Only contract tests turn it off, so that they need no leases.
     pub commit_fence: bool,
     /// How many times larger than usual the database is.
     pub size: u32,
@@ -210,6 +211,10 @@ impl Server {
             PostgresFlaw::CheckpointerStuck if !on => {
                 self.0.with_running_server(&mut state, |server| server.apply_pending_sync());
             }
+            PostgresFlaw::BulkLoad if on => {
+                self.0.with_running_server(&mut state, |server| server.bulk_load());
+                state.running.iter().for_each(|run| run.wake.notify_one());
+            }
             PostgresFlaw::WalRecycled if on => {
                 state.directory.iter_mut().for_each(Directory::recycle)
             }
@@ -221,6 +226,7 @@ impl Server {
             }
             PostgresFlaw::ForeignData => self.0.show_foreign_data(&mut state, on),
             PostgresFlaw::WalRecycled
+            | PostgresFlaw::BulkLoad
             | PostgresFlaw::SlowStop
             | PostgresFlaw::SlowExit
             | PostgresFlaw::StopHangs
@@ -287,6 +293,13 @@ impl Server {
             .running
             .as_ref()
             .is_some_and(|run| run.is_writable() && self.0.fence_allows_commits(run))
+    }
+
+    /// Whether the server is running as a primary without a lease.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        let state = self.0.state();
+        state.running.as_ref().is_some_and(|run| self.0.is_fenced(run))
     }
 
     /// Whether a commit that begins now would be acknowledged if nothing changed.

@@ -115,6 +115,10 @@ pub(super) struct Running {
     pub(super) parameters: BTreeMap<String, String>,
     /// The lease as the commit fence knows it.
     pub(super) lease: Option<(Epoch, Moment)>,
+    /// Until when a login waits for a lease, instead of being refused.
+    pub(super) logins_wait_until: Moment,
+    /// What clients have sent while the server had no lease.
+    pub(super) held: Vec<Input>,
     /// Messages that have arrived and were not processed yet.
     pub(super) inbox: VecDeque<Input>,
     /// New connections and commands that wait for a postmaster that is stopped.
@@ -200,6 +204,8 @@ pub(super) struct Walsender {
     pub(super) standby: NodeId,
     pub(super) epoch: Epoch,
     pub(super) link: Link,
+    /// `wal_sender_timeout`.
+    pub(super) timeout: Duration,
     pub(super) sent: Lsn,
     pub(super) flush_lsn: Lsn,
     pub(super) last_sent: Duration,
@@ -214,6 +220,8 @@ pub(super) struct Receiver {
     pub(super) upstream: Upstream,
     pub(super) connection: ReceiverConnection,
     pub(super) last_message_at: Duration,
+    /// Since when TCP has been unable to deliver its status messages.
+    pub(super) unacknowledged_since: Option<Duration>,
     /// From here on the upstream's history differs from the timeline that this standby recovers
     /// toward, so it cannot use the WAL after it; `None` if there is no such point.
     pub(super) diverges_at: Option<Lsn>,
@@ -249,8 +257,10 @@ pub(super) enum Timer {
     Flushed,
     /// Walsenders send a keepalive, or check whether their standbys still reply.
     Keepalive,
-    /// The WAL receiver checks whether its upstream is still alive.
-    UpstreamSilence,
+    /// The WAL receiver sends its status, and checks whether its connection has timed out.
+    ReceiverStatus,
+    /// Logins stop waiting for a lease.
+    LoginsDue,
     /// The WAL receiver connects again.
     Reconnect,
     /// The shutdown checkpoint is written.

@@ -5,18 +5,21 @@
 //! remains active. New connections are refused until the primary detects that the old connection is
 //! dead.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::Lsn;
-use pg_replica_protocol::postgres::{KEEPALIVE, ServerRole, Upstream, WAL_SENDER_TIMEOUT};
+use pg_replica_protocol::postgres::{KEEPALIVE, ServerRole, Upstream};
 
-use super::durable::Record;
+use super::durable::FIRST_LSN;
 use super::process::RunningServer;
 use super::state::{Phase, Running, Timer, Walsender};
 use super::wire::{CopyRequest, Link, ReplicationMessage, StreamingRequest};
 use crate::record::facts::Fact;
 use crate::scenario::PostgresFlaw;
+
+/// The most WAL that PostgreSQL sends in one message.
+pub(super) const MESSAGE_BYTES_MAX: u64 = 128 << 10;
+const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// A stuck walsender sets no timers, so the process checks this often whether it works again.
 const STUCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,8 +41,7 @@ impl Walsender {
     /// When it asks its standby for a reply (half of `wal_sender_timeout` after the last one), or
     /// gives the standby up if it has already asked.
     fn reply_due_at(&self) -> Duration {
-        let span = WAL_SENDER_TIMEOUT;
-        self.last_reply + if self.reply_requested { span } else { span / 2 }
+        self.last_reply + if self.reply_requested { self.timeout } else { self.timeout / 2 }
     }
 
     /// When it has to act if nothing arrives. The keepalive stands for the answers that a real
@@ -59,10 +61,16 @@ impl RunningServer<'_> {
             self.dir.history().to_vec(),
             self.dir.flush_lsn(),
         ));
+        // A WAL receiver always starts at the beginning of a segment.
+        let repeated_bytes = request.start.ahead_of(FIRST_LSN) % SEGMENT_BYTES;
+        for _ in 0..repeated_bytes / MESSAGE_BYTES_MAX {
+            link.send_wal(MESSAGE_BYTES_MAX, &[]);
+        }
         let walsender = Walsender {
             standby: request.standby,
             epoch: request.epoch,
             link: link.clone(),
+            timeout: request.timeout,
             sent: request.start,
             flush_lsn: Lsn::default(),
             last_sent: self.now,
@@ -125,17 +133,19 @@ impl RunningServer<'_> {
         }
         self.run.walsenders.retain(|_, walsender| !walsender.closed);
         let end = self.dir.flush_lsn();
-        let mut last_batch: Option<(Lsn, Arc<[Record]>)> = None;
         for walsender in self.run.walsenders.values_mut().filter(|other| other.sent < end) {
-            // Standbys at the same LSN share a batch.
-            let batch = match &last_batch {
-                Some((from, batch)) if *from == walsender.sent => batch.clone(),
-                Some(_) | None => Arc::from(self.dir.flushed_after(walsender.sent)),
-            };
-            last_batch = Some((walsender.sent, batch.clone()));
+            let mut unsent = self.dir.flushed_after(walsender.sent);
+            while !unsent.is_empty() {
+                let fit = unsent
+                    .partition_point(|it| it.end.ahead_of(walsender.sent) <= MESSAGE_BYTES_MAX);
+                let (message, rest) = unsent.split_at(fit.max(1));
+                let message_end = message[message.len() - 1].end;
+                walsender.link.send_wal(message_end.ahead_of(walsender.sent), message);
+                walsender.sent = message_end;
+                unsent = rest;
+            }
             walsender.sent = end;
             walsender.last_sent = self.now;
-            walsender.link.send_to_standby(ReplicationMessage::Wal(batch));
         }
     }
 

@@ -124,6 +124,8 @@ pub(super) struct StreamingRequest {
     pub(super) system_id: SystemId,
     pub(super) timeline: Timeline,
     pub(super) start: Lsn,
+    /// `wal_sender_timeout`.
+    pub(super) timeout: Duration,
 }
 
 /// A message from an upstream to a standby.
@@ -308,9 +310,18 @@ impl Connection {
     }
 
     pub(super) fn send_to_standby(self: &Arc<Self>, message: ReplicationMessage) {
+        self.send_bytes_to_standby(0, message);
+    }
+
+    /// Sends one message with `bytes` of WAL.
+    pub(super) fn send_wal(self: &Arc<Self>, bytes: u64, records: &[Record]) {
+        self.send_bytes_to_standby(bytes, ReplicationMessage::Wal(records.into()));
+    }
+
+    fn send_bytes_to_standby(self: &Arc<Self>, bytes: u64, message: ReplicationMessage) {
         let Peer::Standby(standby) = self.peer else { return };
         let link = self.clone();
-        self.back.send(move || {
+        self.back.send_bytes(bytes, move || {
             let is_broken = link.port == Port::Node && link.is_refused();
             let message = if is_broken { ReplicationMessage::Reset } else { message };
             link.registry.clone().deliver(standby, Input::ReplicationMessage(link, message));

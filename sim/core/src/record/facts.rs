@@ -85,6 +85,12 @@ pub struct UnacknowledgedRow {
     pub confirmations: u32,
 }
 
+/// The ways in which pg_replica ends a server, as they appear in [`Fact::ProcessEnded`].
+pub(crate) const FAST_STOP: &str = "fast stop";
+pub(crate) const IMMEDIATE_STOP: &str = "immediate stop";
+pub(crate) const GUARD: &str = "its guard";
+pub(crate) const DELIBERATE_STOPS: [&str; 3] = [FAST_STOP, IMMEDIATE_STOP, GUARD];
+
 /// Something that happened in the simulated world.
 #[derive(Clone, Debug)]
 pub enum Fact {
@@ -138,8 +144,8 @@ pub enum Fact {
         origin: TimelineOrigin,
         parent: Timeline,
     },
-    /// The commit fence refused to acknowledge a commit because the lease had expired.
-    CommitRefused {
+    /// The commit fence made a session wait because the lease had expired.
+    WaitedForLease {
         server: NodeId,
         /// The epoch in which it was primary.
         epoch: Epoch,

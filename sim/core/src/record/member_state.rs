@@ -23,8 +23,6 @@ pub enum LeasePhase {
     None,
     /// The lease covers writes.
     Held,
-    /// The lease has not ended, but the primary must already stop accepting writes.
-    Margin,
     Over,
 }
 

@@ -37,7 +37,7 @@ pub enum RareState {
     /// A primary's PostgreSQL shut down and restarted as primary in the same epoch.
     PrimaryRestartedInItsEpoch,
     GuardKilledPostgres,
-    CommitFenceRefusedCommit,
+    SessionWaitedForLease,
     /// A node restarted within the lease and found its PostgreSQL still running.
     NodeRestartedWhilePostgresRan,
     /// A client kept its connection to a former primary although there was a new one.

@@ -69,9 +69,9 @@ pub(super) fn check_head(plan: &Plan) -> Result<(), Wrong> {
     must_be(are_within, "expect.silent", "spans within the run")?;
     let Some(violation) = &expect.violation else { return Ok(()) };
     let others = ["expect", "client", "health", "log", "panic", "R10"];
-    let is_known = (1..=14).any(|number| *violation == format!("I{number}"))
+    let is_known = (1..=15).any(|number| *violation == format!("I{number}"))
         || others.contains(&violation.as_str());
-    must_be(is_known, "expect.violation", &format!("one of I1 to I14, {}", others.join(", ")))?;
+    must_be(is_known, "expect.violation", &format!("one of I1 to I15, {}", others.join(", ")))?;
     let why = "`violation` is only allowed together with a [mutant]";
     require(plan.mutant.is_some(), "expect.violation", why)
 }
@@ -156,6 +156,9 @@ fn check_parameters(event: &PlanEvent, clients: u32) -> Result<(), Wrong> {
                 | LinkFlaw::Reorder { percent },
             ..
         } => must_be(*percent <= 100, "percent", "at most 100"),
+        Fault::Link { flaw: LinkFlaw::Bandwidth { kbit }, .. } => {
+            must_be(*kbit > 0, "kbit", "at least 1")
+        }
         Fault::CrashLoop { period, .. } => {
             must_be(*period >= Duration::from_millis(100), "period", "at least 100ms")?;
             require(event.lasts.is_some(), "", "the fault `crash-loop` needs `for`")

@@ -267,6 +267,9 @@ pub enum LinkFlaw {
         #[serde(rename = "by")]
         delay: Duration,
     },
+    /// The link is slow: a message takes longer the larger it is.
+    #[display("bandwidth of {kbit} kbit/s")]
+    Bandwidth { kbit: u32 },
     /// Messages arrive twice.
     #[display("{percent} % duplicated messages")]
     Duplicate { percent: u32 },
@@ -380,6 +383,8 @@ pub enum PostgresFlaw {
     RewindFails,
     /// A base backup fails half-way.
     BaseBackupFails,
+    /// A primary writes 4 MB of WAL in one go, once.
+    BulkLoad,
     /// The WAL that a standby would need is deleted, once.
     WalRecycled,
     /// A file of the data directory that the node reads is emptied, once. Only a base backup
@@ -401,10 +406,10 @@ pub enum PostgresFlaw {
 }
 
 impl PostgresFlaw {
-    /// Whether it has no end, because it destroys something.
+    /// Whether it has no end, because it writes or destroys something.
     #[must_use]
     pub fn happens_once(self) -> bool {
-        matches!(self, Self::WalRecycled | Self::FileDamaged)
+        matches!(self, Self::BulkLoad | Self::WalRecycled | Self::FileDamaged)
     }
 }
 

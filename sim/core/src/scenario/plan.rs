@@ -81,7 +81,6 @@ pub struct Cluster {
     /// Whether the primary commits on its own while no standby is available.
     #[serde(skip_serializing_if = "values::is_default")]
     pub allow_single_copy: bool,
-    pub commit_fence: bool,
     /// Whether the plan begins before the bootstrap, and not when the cluster is ready.
     pub before_bootstrap: bool,
     /// The members whose hosts have an existing database, from which the cluster is bootstrapped.
@@ -125,7 +124,6 @@ impl Default for Cluster {
             witnesses: 0,
             mode: Mode::Async,
             allow_single_copy: false,
-            commit_fence: true,
             before_bootstrap: false,
             existing: BTreeSet::new(),
             timing,
@@ -223,7 +221,7 @@ pub struct Expect {
     /// Rare states that must be reached.
     #[serde(rename = "rare_states", skip_serializing_if = "values::is_default")]
     pub sometimes: BTreeSet<RareState>,
-    /// The first violation of the run must be of this kind: `I1` to `I13`, `expect`, `client`,
+    /// The first violation of the run must be of this kind: `I1` to `I15`, `expect`, `client`,
     /// `health`, `log` or `panic`.
     pub violation: Option<String>,
 }

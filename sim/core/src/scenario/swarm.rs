@@ -8,21 +8,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::control::{Mode, Timing};
 use pg_replica_protocol::ids::{NodeId, millis};
 use serde::Deserialize;
 use toml::{Table, Value};
 
-use crate::invariants::GUARD_WAKES_WITHIN;
 use crate::streams::{Concern, Stream, Streams};
 
 use super::check::{check_event, check_head, check_size, check_target, must_be, require};
 use super::format::values::{Span, split_range};
 use super::format::{Wrong, from_table, write_duration};
-use super::guarantee::{
-    has_older_disk, outside_guarantee, short_freeze_may_outlast_lease, survives_older_disk,
-};
-use super::plan::{Bounds, Overlap, Plan, PlanEvent};
+use super::guarantee::{has_older_disk, outside_guarantee, survives_older_disk};
+use super::plan::{Bounds, Plan, PlanEvent};
 
 /// The share of the runs with `allow_single_copy` that have two data members and a witness.
 const PAIR_CHANCE: f64 = 0.8;
@@ -41,7 +38,7 @@ pub(super) struct Swarm {
     nodes: Vec<u64>,
     witnesses: Vec<u64>,
     modes: Vec<Mode>,
-    commit_fence: Vec<bool>,
+    failover_timeout: Vec<Duration>,
     max_lag: Vec<u64>,
     limit_divisor: Vec<u16>,
     /// The chance that a run uses `quorum-sync` with `allow_single_copy`. Most such runs have two
@@ -78,7 +75,7 @@ impl Profile {
         default_to(&mut swarm.nodes, cluster.nodes);
         default_to(&mut swarm.witnesses, cluster.witnesses);
         default_to(&mut swarm.modes, cluster.mode);
-        default_to(&mut swarm.commit_fence, cluster.commit_fence);
+        default_to(&mut swarm.failover_timeout, cluster.timing.failover_timeout());
         default_to(&mut swarm.max_lag, cluster.max_lag_bytes);
         // A fault may name only members that every run has.
         cluster.nodes = swarm.nodes.iter().copied().min().unwrap_or(cluster.nodes);
@@ -98,7 +95,7 @@ impl Profile {
         plan.cluster.nodes = *draw.pick(&self.swarm.nodes);
         plan.cluster.witnesses = *draw.pick(&self.swarm.witnesses);
         plan.cluster.mode = *draw.pick(&self.swarm.modes);
-        plan.cluster.commit_fence = *draw.pick(&self.swarm.commit_fence);
+        plan.cluster.timing.failover_timeout_ms = millis(*draw.pick(&self.swarm.failover_timeout));
         plan.cluster.max_lag_bytes = *draw.pick(&self.swarm.max_lag);
         let layout = Streams::new(seed).stream(Concern::Layout);
         if layout.chance(self.swarm.single_copy) {
@@ -140,9 +137,6 @@ impl Profile {
             self.base.cluster.timing.election_wait_ms
         };
         plan.expect = self.base.expect.clone();
-        if short_freeze_may_outlast_lease(plan) {
-            plan.expect.overlap = Overlap::AtMost(GUARD_WAKES_WITHIN);
-        }
     }
 
     fn draw(&self, budget: &Budget, draw: &Stream, members: &[NodeId]) -> PlanEvent {
@@ -171,6 +165,11 @@ impl Profile {
         let Self { base, swarm } = self;
         for (nodes, witnesses) in itertools::iproduct!(&swarm.nodes, &swarm.witnesses) {
             check_size(nodes.saturating_sub(base.cluster.no_vote.len() as u64), *witnesses)?;
+        }
+        for timeout in &swarm.failover_timeout {
+            let timing =
+                Timing { failover_timeout_ms: millis(*timeout), ..base.cluster.timing.clone() };
+            timing.check().map_err(|wrong| Wrong::at("failover_timeout", wrong.why))?;
         }
         must_be((0.0..=1.0).contains(&swarm.single_copy), "single_copy", "between 0.0 and 1.0")?;
         let is_within = swarm.start.is_none_or(|Span(_, end)| end < base.duration);

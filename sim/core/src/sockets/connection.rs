@@ -25,6 +25,9 @@ use super::SimTcp;
 const WINDOW: usize = 64 << 10;
 /// The largest segment, in bytes.
 const SEGMENT_MAX: usize = 16 << 10;
+/// What a segment costs on a link with limited bandwidth. That is about the size of a heartbeat.
+/// The real length must not matter, because TLS makes it random.
+const NOMINAL_SEGMENT_BYTES: u64 = 1_500;
 /// A slow reader needs this many reads for each segment. It is not a number of bytes, because the
 /// length of a signature varies by a byte between runs of one seed.
 const SLOW_READS_PER_SEGMENT: usize = 3;
@@ -107,7 +110,8 @@ impl Connection {
 
     fn send(self: &Arc<Self>, from: usize, segment: Segment) {
         let connection = self.clone();
-        self.channels[from].send(move || connection.deliver(1 - from, segment));
+        let deliver = move || connection.deliver(1 - from, segment);
+        self.channels[from].send_bytes(NOMINAL_SEGMENT_BYTES, deliver);
     }
 
     /// A segment has arrived at the host of this side.

@@ -22,10 +22,10 @@ use crate::env::fabric::{Fabric, Port};
 use crate::env::guard::SimGuard;
 use crate::env::host::{Host, ProcessKind};
 use crate::env::transport::Exchange;
-use crate::invariants::{CoreProgress, Oracle, Promise, ServerView, WorldView};
+use crate::invariants::{Conditions, CoreProgress, Oracle, ServerView, WorldView};
 use crate::nemesis::operator::Requests;
 use crate::postgres::{FOREIGN_SYSTEM_ID, Registry, Server, ServerConfig};
-use crate::record::facts::Row;
+use crate::record::facts::{GUARD, Row};
 use crate::record::plan_time::PlanTime;
 use crate::record::trace::{LineKind, Trace};
 use crate::report::{RunOptions, TraceDetail, Violation, WorldKind};
@@ -136,7 +136,6 @@ impl World {
         let fabric = Fabric::new(&streams);
         let tcp = || SimTcp::new(fabric.clone(), streams.stream(Concern::Sockets));
         let tcp = (options.world == WorldKind::Sockets).then(tcp);
-        let promise = Promise { commit_fence: plan.cluster.commit_fence };
         let keeps_text = options.trace == TraceDetail::All;
         let world = Arc::new_cyclic(|shared_self| Self {
             plan: plan.clone(),
@@ -147,7 +146,7 @@ impl World {
             tcp,
             health_checks: Mutex::default(),
             fabric,
-            oracle: Arc::new(Oracle::new(promise, true_now)),
+            oracle: Arc::new(Oracle::new(true_now)),
             trace: Arc::new(Mutex::new(Trace::new(keeps_text))),
             trace_detail: options.trace,
             event_log: Arc::new(Mutex::new(EventLog::new(options.trace != TraceDetail::None))),
@@ -276,7 +275,7 @@ impl World {
                 check_now: self.check_now.clone(),
             }),
             registry: self.registry.clone(),
-            commit_fence: self.plan.cluster.commit_fence,
+            commit_fence: true,
             size: self.plan.cluster.size,
             rules: self.rules,
         });
@@ -287,7 +286,7 @@ impl World {
             self.streams.stream(Concern::Guard(node)),
             self.rules,
             move || {
-                if killed.kill_process("its guard") {
+                if killed.kill_process(GUARD) {
                     oracle.mark(crate::record::sometimes::RareState::GuardKilledPostgres);
                 }
             },
@@ -535,9 +534,28 @@ impl World {
         WorldView { servers: servers.collect() }
     }
 
+    pub(super) fn conditions(&self) -> Conditions {
+        let control = self.oracle.newest();
+        let mut voters = self.oracle.raft_voters();
+        let majority = voters.len() / 2 + 1;
+        voters.retain(|node| self.member(*node).is_some_and(|it| it.server.has_working_node()));
+        let contacts =
+            |node: &NodeId| voters.iter().filter(|it| self.is_linked(*node, **it)).count();
+        let primary = control.elected.primary.and_then(|node| self.member(node));
+        Conditions {
+            is_healthy: control.primary_is_promoted() && self.is_ready(),
+            has_majority: voters.iter().any(|node| contacts(node) >= majority),
+            is_fenced: primary.is_some_and(|it| it.server.is_fenced()),
+        }
+    }
+
     /// Whether nothing blocks the connections between these two nodes.
     fn is_linked(&self, one: NodeId, other: NodeId) -> bool {
-        let [one, other] = [one, other].map(Endpoint::Host);
+        self.reaches_node(Endpoint::Host(one), Endpoint::Host(other))
+    }
+
+    /// Whether nothing blocks the nodes' port between these hosts, in either direction.
+    pub(super) fn reaches_node(&self, one: Endpoint, other: Endpoint) -> bool {
         [(one, other), (other, one)].into_iter().all(|(from, to)| {
             !self.fabric.is_blocked(from, to, Port::Node)
                 && !self.fabric.refuses(from, to, Port::Node)

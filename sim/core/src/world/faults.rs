@@ -418,6 +418,7 @@ impl FaultInjector for World {
     }
 
     fn struck(&self, event: usize, nodes: &[NodeId], directions: &[(Endpoint, Endpoint)]) {
+        self.oracle.fault_began(event, &self.plan.events[event].fault);
         self.record_fault(event, nodes, directions);
     }
 
@@ -426,6 +427,7 @@ impl FaultInjector for World {
     }
 
     fn over(&self, event: usize) {
+        self.oracle.fault_ended(event);
         self.record_fault_end(event);
     }
 

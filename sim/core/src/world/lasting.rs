@@ -18,7 +18,7 @@ use crate::invariants::{
 };
 use crate::nemesis::FaultInjector;
 use crate::record::sometimes::RareState;
-use crate::scenario::{Answer, ClusterRequest, Process, Target};
+use crate::scenario::{Answer, ClusterRequest, Fault, Process, Target};
 use crate::streams::lock;
 
 /// A commit that arrives later than this after the primary's crash comes from its successor.
@@ -165,6 +165,8 @@ impl World {
         let Some((estimate, primary)) = estimate.zip(self.primary()) else { return Ok(()) };
         self.oracle.mark(RareState::ForecastTestedUnderLastingFault);
         self.trace_fault(format_args!("crash of {primary}: status has promised a failover"));
+        let fault = Fault::Crash { process: Process::Host, target: Target::Primary };
+        self.oracle.fault_began(self.plan.events.len(), &fault);
         self.crash(primary, Process::Host);
 
         let crashed = true_now();

@@ -58,7 +58,7 @@ use crate::record::trace::LineKind;
 use crate::report::{
     CLUSTER_NOT_READY, Measured, RunOptions, RunReport, Violation, WorldKind, panic_message,
 };
-use crate::scenario::{Answer, ClusterRequest, Fault, Plan, PlanEvent, Process};
+use crate::scenario::{Answer, ClusterRequest, Fault, Plan, PlanEvent, Process, Target};
 use crate::streams::lock;
 use crate::workload::{
     ClientPlan, Consistency, Ended, History, Workload, check_final_rows, find_anomalies,
@@ -353,6 +353,7 @@ async fn watch(world: Arc<World>) {
         world.track_states(&view);
         world.note_rare_states(&view);
         world.oracle.tick(&view);
+        world.oracle.conditions(world.conditions());
         world.check_failovers(&view);
         if let Some(check) = &mut *lock(&world.forecast)
             && let Some(what) = check.check_servers(true_now(), &view)
@@ -529,6 +530,8 @@ impl World {
             cut_off.push(left.remove(index));
         }
         self.trace_fault(format_args!("crash of {}: a majority must be enough", list(&cut_off)));
+        let fault = Fault::Crash { process: Process::Host, target: Target::Minority };
+        self.oracle.fault_began(self.plan.events.len(), &fault);
         for node in &cut_off {
             self.crash(*node, Process::Host);
         }

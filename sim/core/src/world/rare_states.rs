@@ -40,14 +40,11 @@ impl World {
         self.note_sync_standbys(&mut previous);
     }
 
-    /// A primary that was separated from a majority and is no longer primary has lost its lease.
     fn note_lease(&self, view: &WorldView, previous: &mut PreviousCheck) {
         let primary = view.servers.iter().find(|server| server.primary_epoch.is_some());
         let primary = primary.map(|server| server.node);
-        if let Some(was) = previous.primary
-            && primary != Some(was)
-            && self.is_cut_off(was)
-        {
+        let is_fenced = |node| self.member(node).is_some_and(|member| member.server.is_fenced());
+        if view.servers.iter().any(|it| is_fenced(it.node) && self.is_cut_off(it.node)) {
             self.oracle.mark(RareState::LeaseExpiredInPartition);
         }
         previous.primary = primary;

@@ -11,7 +11,7 @@ use pg_replica_protocol::certificate_names::{member_name, parse_member_name};
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_router::message;
-use pg_replica_router::route::{KnownMembers, Route, SILENCE_LIMIT, WAIT_LIMIT};
+use pg_replica_router::route::{KnownMembers, Route, SILENCE_LIMIT_MIN};
 use pg_replica_router::session::{
     ClientSession, Greeting, HAS_COMMITTED, MAY_HAVE_COMMITTED, Need,
 };
@@ -21,7 +21,7 @@ use crate::env::endpoint::Endpoint;
 use crate::env::engine;
 use crate::env::fabric::Port;
 use crate::env::host::ProcessKind;
-use crate::invariants::{Told, untrue_answer};
+use crate::invariants::{Intervention, Told, untrue_answer};
 use crate::postgres::{RoutedBackend, within};
 use crate::record::facts::Row;
 use crate::record::trace::LineKind;
@@ -72,10 +72,10 @@ struct OpenSession {
 }
 
 impl World {
-    /// Each router is on the host of a writer. Sessions move only with the extension.
+    /// Each router is on the host of a writer.
     pub(super) fn start_routers(self: &Arc<Self>) {
         let members = self.plan.servers_of_clients();
-        for number in (0..self.plan.workload.routers).filter(|_| self.plan.cluster.commit_fence) {
+        for number in 0..self.plan.workload.routers {
             let known = KnownMembers::new(members.iter().map(ToString::to_string).collect());
             lock(&self.routers).committed_at.push(Duration::ZERO);
             let router = Router {
@@ -155,7 +155,10 @@ impl Router {
             lock(&self.world.routers).committed_at[self.number] = true_now();
         }
         if let Some(code) = error {
-            lock(&self.world.routers).errors += u64::from(!open.was_broken);
+            if !open.was_broken {
+                lock(&self.world.routers).errors += 1;
+                self.world.oracle.intervened(Intervention::CloseSession);
+            }
             lock(&self.world.trace).push(
                 true_now(),
                 None,
@@ -202,7 +205,7 @@ impl Router {
 
     /// Tries every primary that it hears of, as the product does if no node says that it is open.
     async fn log_in(&self) -> Option<(RoutedBackend, Greeting, Route)> {
-        let end = true_now() + WAIT_LIMIT;
+        let end = true_now() + self.route().wait_limit();
         while true_now() < end {
             let route = self.route();
             if let Some((to, _)) = route.primary.as_ref().and_then(|it| parse_member_name(&it.name))
@@ -243,7 +246,15 @@ impl Router {
             }
             // I13: a chance disconnect must not rescue a session that would otherwise hang.
             let breaks = self.world.plan.core.is_none() && self.stream.chance(BREAK_CHANCE);
-            if breaks || true_now() > open_at + SILENCE_LIMIT {
+            let gives_up = if self.world.rules.wait_for_retransmission() {
+                lock(&self.known).0.has_timed_out(open_at, true_now())
+            } else {
+                true_now() > open_at + SILENCE_LIMIT_MIN
+            };
+            if gives_up {
+                self.world.oracle.intervened(Intervention::CloseSession);
+            }
+            if breaks || gives_up {
                 *was_broken = true;
                 break;
             }
@@ -269,6 +280,9 @@ impl Router {
                 || self.world.fabric.refuses(self.host, Endpoint::Host(node), Port::Node)
             {
                 continue;
+            }
+            if !self.world.reaches_node(self.host, Endpoint::Host(node)) {
+                lock(&self.known).0.miss(&node.to_string());
             }
             let (world, known, own) = (Arc::downgrade(&self.world), self.known.clone(), self.host);
             self.world.fabric.send(own, Endpoint::Host(node), Port::Node, move || {

@@ -70,7 +70,7 @@ impl WorldFacts {
                     lost.len()
                 ),
             ),
-            Fact::CommitRefused { server, epoch } => {
+            Fact::WaitedForLease { server, epoch } => {
                 trace.mix(at, *server, Duration::from_nanos(epoch.0), 1);
             }
             Fact::TimelineCreated { server, origin, parent } => line(

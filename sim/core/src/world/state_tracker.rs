@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica_protocol::ha::Core;
+use pg_replica_protocol::ha::{Core, Lease};
 use pg_replica_protocol::ids::{Moment, NodeId};
 
 use crate::env::clock::true_now;
@@ -28,13 +28,6 @@ pub(super) struct StateTracker {
     recording: Option<Box<Recording>>,
 }
 
-/// A lease by the primary's own clock.
-#[derive(Clone, Copy, Debug)]
-struct Lease {
-    fence_at: Moment,
-    until: Moment,
-}
-
 impl StateTracker {
     pub(super) fn new(record: bool) -> Self {
         Self { recording: record.then(Box::default), ..Self::default() }
@@ -42,9 +35,7 @@ impl StateTracker {
 
     /// Updates the state of a member whose node has processed an event.
     pub(super) fn stepped(&mut self, core: &Core, now: Moment, oracle: &Oracle) {
-        let timing = &core.control().settings.timing;
-        let lease =
-            core.lease().map(|own| Lease { fence_at: own.fence_at(timing), until: own.until });
+        let lease = core.lease();
         match lease {
             Some(lease) => drop(self.leases.insert(core.me(), lease)),
             None => drop(self.leases.remove(&core.me())),
@@ -180,8 +171,7 @@ fn run_state(host: &Host, kind: ProcessKind) -> RunState {
 fn phase(lease: Option<Lease>, now: Moment) -> LeasePhase {
     match lease {
         None => LeasePhase::None,
-        Some(lease) if now < lease.fence_at => LeasePhase::Held,
-        Some(lease) if now < lease.until => LeasePhase::Margin,
+        Some(lease) if now < lease.until => LeasePhase::Held,
         Some(_) => LeasePhase::Over,
     }
 }

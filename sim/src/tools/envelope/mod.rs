@@ -57,8 +57,7 @@ pub(super) struct EnvelopeArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fencing {
     QuorumSync,
-    CommitFence,
-    GuardOnly,
+    Async,
 }
 
 /// What is frozen.
@@ -88,13 +87,12 @@ struct Worst {
 type Measured = BTreeMap<Case, BTreeMap<Cell, Worst>>;
 
 impl Fencing {
-    const ALL: [Self; 3] = [Self::QuorumSync, Self::CommitFence, Self::GuardOnly];
+    const ALL: [Self; 2] = [Self::QuorumSync, Self::Async];
 
     fn name(self) -> &'static str {
         match self {
             Self::QuorumSync => "quorum-sync",
-            Self::CommitFence => "async with the commit fence",
-            Self::GuardOnly => "async, guard only",
+            Self::Async => "async",
         }
     }
 }
@@ -205,7 +203,6 @@ fn plan(base: &Plan, (mode, frozen): Case, cell: Cell, (phase, phases): (u32, u3
     let mut plan = base.clone();
     plan.seed = u64::from(phase);
     plan.cluster.mode = if mode == Fencing::QuorumSync { Mode::QuorumSync } else { Mode::Async };
-    plan.cluster.commit_fence = mode == Fencing::CommitFence;
     plan.expect.overlap = Overlap::Reported;
     let drift = DRIFTS_PPM[cell.0];
     if drift > 0 {
@@ -293,8 +290,8 @@ mod tests {
             assert!(promised(case, (0, 0)) && promised(case, (2, 0)), "{case:?}");
             assert_eq!(promised(case, last), case.0 == Fencing::QuorumSync, "{case:?}");
         }
-        assert!(!promised((Fencing::GuardOnly, Frozen::Host), (0, 4)));
-        assert!(promised((Fencing::CommitFence, Frozen::Host), (0, 7)));
-        assert!(promised((Fencing::GuardOnly, Frozen::Node), (0, 7)));
+        assert!(!promised((Fencing::Async, Frozen::HostWithClock), (0, 4)));
+        assert!(promised((Fencing::Async, Frozen::Host), (0, 7)));
+        assert!(promised((Fencing::Async, Frozen::Node), (0, 7)));
     }
 }

@@ -116,7 +116,7 @@ mod tests {
         let late = Worst { late: 3, overlap: Duration::from_millis(40) };
         let none = Worst::default();
         let name = |index: usize| format!("#{index}");
-        let of = |worst: &[Worst]| limit(Fencing::GuardOnly, worst.iter().copied(), name);
+        let of = |worst: &[Worst]| limit(Fencing::Async, worst.iter().copied(), name);
         assert_eq!(of(&[none, none, late, none]), ("#1".into(), "#2: 40 ms, 3 late".into()));
         assert_eq!(of(&[none, none]), ("#1".into(), "none".into()));
         assert_eq!(of(&[late]).0, "nothing");

@@ -23,8 +23,8 @@ pub(crate) enum ConfigCommand {
     Show,
     /// Show the client access rules in effect on a member, and where each one comes from.
     Hba,
-    /// Change settings, for example: mode=quorum-sync max_lag_bytes=10MB timing.lease_ms=3000
-    /// parameters.jit=off backup.repository=/backup
+    /// Change settings, for example: mode=quorum-sync max_lag_bytes=10MB
+    /// timing.failover_timeout_ms=5000 parameters.jit=off backup.repository=/backup
     Set {
         /// Settings to change. An empty value removes a parameter or backup setting. Repeat
         /// hba=RULE for each pg_hba.conf rule; the new list replaces the previous one.

@@ -184,10 +184,7 @@ fn directories_that_cannot_work_are_refused() {
 fn durations_that_contradict_each_other_are_refused() {
     let errors = Errors::default()
         .replace("lease_ms = 3000", "lease_ms = 500")
-        .replace("lease_ms = 3000", "guard_margin_ms = 300")
-        .replace("lease_ms = 3000", "fence_margin_ms = 1700")
-        .replace("lease_ms = 3000", "suspect_ms = 300")
-        .replace("lease_ms = 3000", "suspect_ms = 500")
+        .replace("lease_ms = 3000", "failover_timeout_ms = 100")
         .append("[raft]\nheartbeat_ms = 200")
         .append("[raft]\nelection_max_ms = 380");
     insta::assert_snapshot!(errors.0);

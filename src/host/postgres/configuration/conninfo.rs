@@ -2,7 +2,7 @@
 
 use pg_replica_node::net::host_names::last_ip_address;
 use pg_replica_protocol::certificate_names::member_name;
-use pg_replica_protocol::postgres::{Upstream, WAL_SENDER_TIMEOUT};
+use pg_replica_protocol::postgres::Upstream;
 
 use super::instance::PostgresInstance;
 use super::names::{REPLICATION_ROLE, application_name};
@@ -19,26 +19,30 @@ pub(crate) const FORWARDING_PORT: u16 = 2;
 /// than globally, because subscribers and backup tools may need a longer timeout.
 pub(crate) fn primary_conninfo(instance: &PostgresInstance, upstream: &Upstream) -> String {
     let name = application_name(instance.node, upstream.epoch);
+    let timeout_ms = upstream.timeout.as_millis();
     let server = if upstream.is_forwarded {
         let Upstream { node, address, .. } = upstream;
         let directory = instance.socket_directory();
         let directory = directory.display();
         format!("host={directory} port={FORWARDING_PORT} {ADDRESS}={address} user={node}")
     } else {
-        conninfo(instance, upstream)
+        // The receiver sends its status every second, so the kernel can tell a dead link from a
+        // slow one. `wal_receiver_timeout` cannot, because it counts only complete messages.
+        format!("{} tcp_user_timeout={timeout_ms}", server_conninfo(instance, upstream))
     };
-    format!(
-        "{server} application_name={name} options=-cwal_sender_timeout={}ms",
-        WAL_SENDER_TIMEOUT.as_millis()
-    )
+    format!("{server} application_name={name} options=-cwal_sender_timeout={timeout_ms}ms")
 }
 
-/// The connection string that PostgreSQL and its tools use to reach another member's server.
-///
+/// The connection string that PostgreSQL's tools use to reach another member's server.
+pub(crate) fn conninfo(instance: &PostgresInstance, upstream: &Upstream) -> String {
+    let timeout_ms = (upstream.timeout * 2).as_millis();
+    format!("{} tcp_user_timeout={timeout_ms}", server_conninfo(instance, upstream))
+}
+
 /// `hostaddr` is the IP address at which the node last reached the server, which avoids a DNS
 /// lookup. A WAL receiver that is blocked in a DNS lookup cannot be stopped, and would hold up an
 /// election. `host` is used only to verify the server's certificate.
-pub(crate) fn conninfo(instance: &PostgresInstance, upstream: &Upstream) -> String {
+fn server_conninfo(instance: &PostgresInstance, upstream: &Upstream) -> String {
     let (host, port) = host_and_port(&upstream.address).unwrap_or((&upstream.address, 5432));
     let ip = last_ip_address(&upstream.address).map_or(host.to_owned(), |ip| ip.to_string());
     let name = member_name(upstream.node, &instance.cluster);
@@ -49,8 +53,8 @@ pub(crate) fn conninfo(instance: &PostgresInstance, upstream: &Upstream) -> Stri
     format!(
         "host={name} hostaddr={ip} port={port} {ADDRESS}={address} user={REPLICATION_ROLE} \
          connect_timeout=3 keepalives_idle=2 keepalives_interval=1 keepalives_count=3 \
-         tcp_user_timeout=5000 sslmode=verify-full sslrootcert={authority} sslcert={own} \
-         sslkey={own} gssencmode=disable"
+         sslmode=verify-full sslrootcert={authority} sslcert={own} sslkey={own} \
+         gssencmode=disable"
     )
 }
 

@@ -71,14 +71,13 @@ const FIXED_IN: [(Range<u32>, (&str, &str)); 3] = [
 ];
 
 /// Default values. Cluster parameters can override them.
-pub(crate) const DEFAULTS: [(&str, &str); 10] = [
+pub(crate) const DEFAULTS: [(&str, &str); 9] = [
     ("authentication_timeout", "10s"),
     ("recovery_init_sync_method", "syncfs"),
     ("wal_level", "replica"),
     ("max_wal_senders", "50"),
     ("max_replication_slots", "20"),
     ("wal_receiver_status_interval", "1s"),
-    ("wal_receiver_timeout", "1s"),
     ("wal_retrieve_retry_interval", "200ms"),
     ("password_encryption", "scram-sha-256"),
     // Allow TLS 1.3, so that members can connect to each other regardless of `ssl_ciphers`.

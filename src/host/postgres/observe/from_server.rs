@@ -10,11 +10,13 @@ use pg_replica_protocol::postgres::{
     AttachedStandby, Details, Observation, Process, ServerFacts, ServerRole, SyncStandbys,
     WalReceiver,
 };
+use rustix::process::Pid;
 
 use crate::postgres::configuration::conninfo::{address_in, is_forwarded, value_of};
 use crate::postgres::configuration::hba::accepts_clients;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::parse_application_name;
+use crate::postgres::process::progress::is_suspended;
 use crate::postgres::process::server_state::{
     ObservedRole, ObservedStandby, ServerState, Walsender,
 };
@@ -164,7 +166,7 @@ fn wal_receiver(standby: &ObservedStandby, upstream: &FollowedUpstream) -> Optio
         epoch,
         silent_for,
         upstream_end: stream.and_then(|it| it.upstream_lsn),
-        is_stuck: stream.is_some_and(|it| it.is_stuck()),
+        is_stuck: standby.receiver_pid.and_then(Pid::from_raw).is_some_and(is_suspended),
         upstream_is_read_only: upstream.ping.as_ref().is_some_and(|ping| ping.is_read_only()),
         is_forwarded: is_forwarded(conninfo),
     })

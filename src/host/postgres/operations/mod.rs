@@ -406,8 +406,13 @@ impl Postgres for OsPostgres {
         self.run(clients::allow_clients(self.server())).await
     }
 
-    async fn extend_lease(&self, epoch: Epoch, until: Moment) -> Result<(), PostgresError> {
-        self.server().lease_file().extend(epoch, until).map_err(transient)
+    async fn extend_lease(
+        &self,
+        epoch: Epoch,
+        until: Moment,
+        logins_wait_until: Moment,
+    ) -> Result<(), PostgresError> {
+        self.server().lease_file().extend(epoch, until, logins_wait_until).map_err(transient)
     }
 
     fn stop_commits(&self, epoch: Epoch) {

@@ -1,5 +1,5 @@
 //! The lease file, which tells the commit fence (`extension/lease.c`) how long the server may keep
-//! acknowledging commits.
+//! serving clients.
 //!
 //! The file is in shared memory, so a slow disk cannot delay a renewal. This also ensures that the
 //! file does not survive a reboot, which resets the clock. The file gets a new random name whenever
@@ -35,6 +35,9 @@ const FORMAT: u64 = 1;
 
 /// The offset of the flag that says whether commits require standby confirmation.
 const NEEDS_STANDBYS_OFFSET: u64 = 32;
+
+/// The offset of the time until which logins wait for a lease, instead of being refused.
+const LOGINS_WAIT_OFFSET: u64 = 40;
 
 /// The running server's lease file.
 #[derive(Debug, Default)]
@@ -110,12 +113,20 @@ impl LeaseFile {
     }
 
     /// Extends the lease. An older epoch or an earlier expiry time is ignored.
-    pub(crate) fn extend(&self, epoch: Epoch, until: Moment) -> io::Result<()> {
+    pub(crate) fn extend(
+        &self,
+        epoch: Epoch,
+        until: Moment,
+        logins_wait_until: Moment,
+    ) -> io::Result<()> {
         let revoked = self.revoked.lock();
         match &mut *self.opened.lock() {
             Some(opened) if opened.lease < (epoch, until) && *revoked != Some(epoch) => {
                 opened.lease = (epoch, until);
-                opened.write()
+                opened.write()?;
+                opened
+                    .file
+                    .write_all_at(&nanos(logins_wait_until).to_ne_bytes(), LOGINS_WAIT_OFFSET)
             }
             Some(_) | None => Ok(()),
         }
@@ -151,10 +162,14 @@ impl OpenFile {
     fn write(&self) -> io::Result<()> {
         let (epoch, until) = self.lease;
         let until = if self.epoch == Some(epoch) { until } else { Moment::default() };
-        let end = u64::try_from(until.since_origin().as_nanos()).unwrap_or(u64::MAX);
+        let end = nanos(until);
         let epoch = self.epoch.unwrap_or_default().0;
         self.file.write_all_at(&[FORMAT, end, !end, epoch].map(u64::to_ne_bytes).concat(), 0)
     }
+}
+
+fn nanos(moment: Moment) -> u64 {
+    u64::try_from(moment.since_origin().as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Opens and locks the file for use as the server's standard input. The server inherits the lock

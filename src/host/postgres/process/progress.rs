@@ -63,6 +63,11 @@ fn waits_for_disk(process: Pid) -> bool {
     stat_of(process).starts_with('D')
 }
 
+/// Whether the process has been stopped by a signal.
+pub(crate) fn is_suspended(process: Pid) -> bool {
+    stat_of(process).starts_with('T')
+}
+
 /// Whether the process cannot handle a signal, because it is stopped or waiting for a disk.
 pub(crate) fn is_stuck(process: Pid) -> bool {
     stat_of(process).starts_with(['D', 'T', 't'])

@@ -7,9 +7,7 @@ use std::collections::BTreeSet;
 
 use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
 use pg_replica_protocol::postgres::ReplayHold;
-use pg_replica_protocol::postgres::WAL_SENDER_TIMEOUT;
 use serde::Deserialize;
-use std::time::Duration;
 
 use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 
@@ -77,17 +75,6 @@ pub(crate) struct ReceiverConnection {
     /// The end of the upstream's WAL, according to its last message.
     pub(crate) upstream_lsn: Option<Lsn>,
     pub(crate) silent_ms: u64,
-    /// `wal_receiver_timeout`; `None` if it is disabled.
-    timeout_ms: Option<u64>,
-}
-
-impl ReceiverConnection {
-    /// Whether the receiver has missed its own timeout, after which a running receiver would have
-    /// exited. The margin allows for a slow fsync. By its end, the upstream has given up too.
-    pub(crate) fn is_stuck(&self) -> bool {
-        let silence = Duration::from_millis(self.silent_ms);
-        self.timeout_ms.is_some_and(|ms| silence > Duration::from_millis(ms) + WAL_SENDER_TIMEOUT)
-    }
 }
 
 #[derive(Debug, Deserialize)]

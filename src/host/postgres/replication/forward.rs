@@ -19,6 +19,7 @@ use pg_replica_node::api::StatusBoard;
 use pg_replica_node::env::Peer;
 use pg_replica_node::net::{OsNetwork, Tunnel};
 use pg_replica_protocol::ids::NodeId;
+use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, split};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
@@ -77,6 +78,9 @@ async fn open_tunnel(
     });
     let peer = peer.ok_or(io::ErrorKind::NotFound)?;
     let mut tunnel = network.open_tunnel(&peer).await.map_err(io::Error::other)?;
+    // The WAL receiver cannot detect a dead link itself, because it sees only a Unix socket.
+    let timeout = board.snapshot().control.settings.timing.replication_timeout();
+    set_tcp_user_timeout(tunnel.get_ref().0, timeout.as_millis().try_into().unwrap_or(u32::MAX))?;
     tunnel.write_all(&startup.encode()?).await?;
     relay(local, tunnel).await
 }

@@ -19,7 +19,7 @@ pub struct Counters {
     pub role_changes: BTreeMap<Role, u64>,
     /// Operations on PostgreSQL, by name and outcome.
     pub operations: BTreeMap<(&'static str, &'static str), u64>,
-    /// Number of times this node fenced its PostgreSQL server by killing it.
+    /// Number of times this member lost its lease or was killed as primary.
     pub fences: u64,
     /// Primary elections, not counting Raft leader elections.
     pub elections: u64,
@@ -114,6 +114,7 @@ impl Counters {
             | Command::SetCascades { .. }
             | Command::NotePrimaryPosition { .. }
             | Command::NoteKnownWal { .. }
+            | Command::NoteAvoidableFailover { .. }
             | Command::WritesStopped { .. }
             | Command::WritesResumed { .. }
             | Command::Operate { .. }

@@ -69,9 +69,9 @@ pub(super) fn reason(from: Role, core: &Core) -> String {
                 "PostgreSQL on {me} is running as the primary for epoch {epoch}, with a valid lease"
             )
         }
-        Role::Fencing => {
-            let why = core.why_killed().map(|why| format!(": {why}"));
-            format!("{me} is killing PostgreSQL{}", why.unwrap_or_default())
-        }
+        Role::Fencing => match core.why_killed() {
+            Some(why) => format!("{me} is killing PostgreSQL: {why}"),
+            None => format!("{me} has no valid lease, so its clients are waiting for a renewal"),
+        },
     }
 }

@@ -204,7 +204,9 @@ fn read_setting(
                 parameters(change, value)?;
             }
         }
-        "ttl" => bail!("ttl is not supported; set timing.lease_ms (in milliseconds) instead"),
+        "ttl" => {
+            bail!("ttl is not supported; set timing.failover_timeout_ms (in milliseconds) instead")
+        }
         "loop_wait" => {
             bail!("loop_wait is not supported; set timing.heartbeat_ms (in milliseconds) instead");
         }
@@ -372,7 +374,7 @@ mod tests {
     fn an_invalid_patch_is_refused_with_a_remedy() {
         for (patch, remedy) in [
             (json!({}), "at least one"),
-            (json!({ "ttl": 30 }), "timing.lease_ms"),
+            (json!({ "ttl": 30 }), "timing.failover_timeout_ms"),
             (json!({ "synchronous_mode": true }), "quorum"),
             (json!({ "mode": "sync" }), "quorum-sync"),
             (json!({ "timing": { "lease": 3 } }), "lease_ms"),

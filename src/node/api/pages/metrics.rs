@@ -204,7 +204,7 @@ impl MetricsPage<'_> {
         let left = lease_left(snapshot, self.now).unwrap_or_default();
         let help = "Seconds until this member's lease expires; 0 if it holds no lease.";
         out.gauge("pg_replica_lease_left_seconds", help, seconds(left));
-        let help = "1 if the guard will kill PostgreSQL when the lease expires.";
+        let help = "1 if the guard will kill PostgreSQL unless the lease is renewed.";
         out.gauge("pg_replica_guard_armed", help, left > 0);
         let quorum = control.settings.mode == Mode::QuorumSync;
         out.gauge("pg_replica_quorum_sync", "1 if the mode is quorum-sync, 0 if async.", quorum);
@@ -314,7 +314,7 @@ impl MetricsPage<'_> {
             let count = counters.role_changes.get(&role).copied().unwrap_or_default();
             out.counter_series(name, help, &[("role", &role.to_string())], count);
         }
-        let help = "Number of times pg_replica fenced this member by killing PostgreSQL.";
+        let help = "Number of times this member lost its lease or was killed as primary.";
         out.counter("pg_replica_fences_total", help, counters.fences);
         out.counter(
             "pg_replica_elections_total",

@@ -181,10 +181,8 @@ pub(super) fn has_lease(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     if control.elected.primary != Some(snapshot.node) {
         return Err(not_primary(snapshot));
     }
-    let covered =
-        |lease: pg_replica_protocol::ha::Lease| lease.covers(epoch, now, &control.settings.timing);
     match snapshot.lease {
-        Some(lease) if covered(lease) => Ok(()),
+        Some(lease) if lease.covers(epoch, now) => Ok(()),
         Some(lease) if lease.epoch == epoch => {
             Err(anyhow!("the lease held by {} for epoch {} has expired", snapshot.node, epoch.0))
         }
@@ -304,13 +302,11 @@ fn asynchronous(snapshot: &Snapshot) -> ProbeResult {
     }
 }
 
-/// The main loop normally wakes several times a second. On the elected primary, the probe fails if
-/// the loop stalls for a full lease period, because PostgreSQL will have been fenced by then. On
-/// other members, the limit is two lease periods.
+/// The main loop normally wakes several times a second. A supervisor may restart the member if this
+/// probe fails, so it allows for a pause of `failover_timeout_ms`, and for at least two leases.
 fn alive(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let lease = Duration::from_millis(snapshot.control.lease_ms());
-    let is_elected = snapshot.control.elected.primary == Some(snapshot.node);
-    let limit = if is_elected { lease } else { lease * 2 };
+    let limit = snapshot.control.settings.timing.suspect().max(lease * 2);
     let stuck_for = now.since(snapshot.stepped_at);
     if stuck_for <= limit {
         Ok(())

@@ -40,6 +40,9 @@ pub struct RoutePage {
     pub last_crashed_epoch: Epoch,
     /// The maximum pause allowed for the upgrade in progress, or zero if there is no upgrade.
     pub pause_seconds: u64,
+    /// The setting from which routers derive their own timeouts.
+    #[serde(default)]
+    pub failover_timeout_ms: u64,
     /// Each data member's PostgreSQL address.
     pub postgres: BTreeMap<NodeId, String>,
     /// Whether the responding member is accepting client connections, either as the primary or as a
@@ -71,6 +74,7 @@ impl RoutePage {
                 .upgrade
                 .as_ref()
                 .map_or(0, |upgrade| upgrade.plan.max_pause_seconds),
+            failover_timeout_ms: control.settings.timing.failover_timeout_ms,
             postgres: with_data.map(|(node, member)| (*node, member.postgres.clone())).collect(),
             ..Self::default()
         }

@@ -40,12 +40,11 @@ fn every_role_change_is_announced_once_with_its_reason() {
     let became = changes.try_recv().unwrap();
     assert_eq!((became.from, became.to), (Role::Preparing, Role::Primary));
     assert_eq!((became.cluster.as_str(), became.epoch), ("test", Epoch(1)));
-    // The lease expires without being renewed, so PostgreSQL is killed.
-    node.step(2_900, Event::Wake);
+    // The lease expires without being renewed, so PostgreSQL is fenced.
+    node.step(3_000, Event::Wake);
     let fenced = changes.try_recv().unwrap();
     assert_eq!(fenced.to, Role::Fencing);
-    assert!(fenced.reason.starts_with("n1 is killing PostgreSQL: "), "{}", fenced.reason);
-    assert!(fenced.reason.contains("lease"), "{}", fenced.reason);
+    assert!(fenced.reason.starts_with("n1 has no valid lease"), "{}", fenced.reason);
     assert!(changes.try_recv().is_err());
     assert_eq!(node.board.counters().fences, 1);
     assert_eq!(node.board.counters().role_changes.get(&Role::Primary), Some(&1));

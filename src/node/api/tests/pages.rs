@@ -28,11 +28,10 @@ async fn primary_is_200_only_while_the_lease_is_valid() {
     for path in ["/replica", "/async", "/sync", "/quorum", "/standby-leader"] {
         assert_eq!(api.code(path).await, 503, "{path}");
     }
-    // The lease expires at 3000 ms, less a 200 ms margin. The probe must notice without any new
-    // event.
-    api.backend.set_time(2_799);
+    // The lease expires at 3000 ms. The probe must notice without any new event.
+    api.backend.set_time(2_999);
     assert_eq!(api.code("/primary").await, 200);
-    api.backend.set_time(2_800);
+    api.backend.set_time(3_000);
     let (status, body) = api.get("/primary").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(body["error"], "the lease held by n1 for epoch 1 has expired");
@@ -153,9 +152,7 @@ async fn liveness_is_503_while_the_main_loop_is_stuck() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
     assert_eq!(api.code("/liveness").await, 200);
     api.backend.set_time(3_001);
-    assert_eq!(api.code("/liveness").await, 503);
-    let api = TestApi::new(&TestNode::standby(), 3_001);
-    assert_eq!(api.code("/liveness").await, 200, "a standby gets twice as long");
+    assert_eq!(api.code("/liveness").await, 200, "a pause within the failover timeout");
     api.backend.set_time(5_001);
     assert_eq!(api.code("/liveness").await, 503);
 }

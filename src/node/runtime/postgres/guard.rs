@@ -13,7 +13,7 @@ use crate::runtime::context::NodeContext;
 /// A command for the guard.
 pub(crate) enum GuardCommand {
     /// Set the guard's deadline for `lease`.
-    Arm { id: ActionId, lease: Lease, deadline: Moment },
+    Arm { id: ActionId, lease: Lease, deadline: Moment, logins_wait_until: Moment },
     /// Clear the deadline, because PostgreSQL has exited.
     Disarm { epoch: Epoch },
 }
@@ -26,15 +26,17 @@ pub(crate) async fn drive_guard<E: NodeEnv>(
 ) {
     while let Some(command) = commands.recv().await {
         match (command, context.env.guard()) {
-            (GuardCommand::Arm { id, lease, deadline }, Some(guard)) => {
+            (GuardCommand::Arm { id, lease, deadline, logins_wait_until }, Some(guard)) => {
                 let Lease { epoch, until } = lease;
                 let ok = guard.arm(GuardDeadline { epoch, deadline, until }).await.is_ok();
                 // The core may use the lease only after the guard has started enforcing it.
                 context.send_event(Event::GuardArmed { id, lease, ok }).await;
                 if ok && let Some(postgres) = context.env.postgres().cloned() {
                     // Use a separate task, because PostgreSQL may hang. Errors are ignored, since
-                    // there is nothing to extend if PostgreSQL is down or has no commit fence.
-                    context.spawn(async move { drop(postgres.extend_lease(epoch, until).await) });
+                    // there is nothing to extend if PostgreSQL is down.
+                    context.spawn(async move {
+                        drop(postgres.extend_lease(epoch, until, logins_wait_until).await);
+                    });
                 }
             }
             (GuardCommand::Arm { id, lease, .. }, None) => {

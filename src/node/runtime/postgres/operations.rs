@@ -398,7 +398,7 @@ mod tests {
         }
         fn stop_commits(&self, _: Epoch) {}
 
-        async fn extend_lease(&self, _: Epoch, _: Moment) -> Result<(), PostgresError> {
+        async fn extend_lease(&self, _: Epoch, _: Moment, _: Moment) -> Result<(), PostgresError> {
             Ok(())
         }
         async fn record_history(&self, _: &RecentHistory) -> Result<(), PostgresError> {

@@ -2,8 +2,7 @@
 //!
 //! The safety assertions stay enabled in production. They run before a step's actions are handed to
 //! the runtime, so a bug terminates the node instead of creating a second primary or destroying
-//! data. The guard then fences PostgreSQL when the lease expires, as after any other crash of the
-//! node.
+//! data. PostgreSQL is then fenced when the lease expires, as after any other crash of the node.
 //!
 //! The bookkeeping assertions run only in the simulator. They stop a run at the step that
 //! introduces an inconsistency, instead of much later when the symptoms appear.
@@ -28,11 +27,6 @@ impl Agent {
                 assert!(
                     cx.is_elected() && *epoch == cx.epoch(),
                     "L2: only the primary may renew a lease"
-                );
-            } else if let Action::ArmGuard { lease, deadline, .. } = action {
-                assert!(
-                    *deadline <= lease.until,
-                    "I5: the guard's deadline must not be after lease expiry"
                 );
             } else if let Action::DisarmGuard { .. } = action {
                 let is_harmless = self.lease.is_none() && self.writable_epoch(cx).is_none();

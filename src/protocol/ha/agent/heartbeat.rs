@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::ids::{ActionId, Epoch, Moment, NodeId};
 
 use super::Agent;
+use super::decide::limits::answer_limit;
 use super::role_state::{LeaderDowntime, RoleState};
 use crate::ha::action::Action;
 use crate::ha::context::Context;
@@ -79,11 +80,12 @@ impl Agent {
     /// The elected member normally keeps renewing its lease while PostgreSQL is down. This allows
     /// the member to restart the server or step down without delay. However, a stalled disk can
     /// prevent PostgreSQL from starting or stopping, and can even block this member's Raft writes.
-    /// As a last resort, the member lets its lease expire, so that the guard kills PostgreSQL and
-    /// another member can take over.
+    /// As a last resort, the member lets its lease expire, so that PostgreSQL is fenced and another
+    /// member can take over.
     fn wants_lease(&self, cx: &Context) -> bool {
         let Some(primary) = self.state.primary() else { return false };
-        if self.postgres.why_unobservable(cx.now).is_some() {
+        let failing_since = self.postgres.failing_since();
+        if failing_since.is_some_and(|since| cx.now.since(since) > answer_limit(cx)) {
             return false;
         }
         let limit = self.restart_limit(cx);
@@ -151,7 +153,7 @@ impl Agent {
         };
         cx.timers.set(Timer::Heartbeat, sent.next_tick(interval).max(cx.now + interval / 4));
         let lease = Lease::granted(epoch, sent, cx.now, duration, cx.rules);
-        if cx.now < lease.fence_at(cx.timing()) {
+        if cx.now < lease.until {
             arm_guard(lease, cx);
         }
     }
@@ -180,7 +182,7 @@ impl Agent {
     pub(crate) fn take_lease(&mut self, lease: Lease, cx: &mut Context) {
         if self.lease.is_none_or(|old| (lease.epoch, lease.until) > (old.epoch, old.until)) {
             self.lease = Some(lease);
-            cx.timers.set(Timer::LeaseEnd, lease.fence_at(cx.timing()));
+            cx.timers.set(Timer::LeaseEnd, lease.until);
         }
     }
 }
@@ -188,5 +190,8 @@ impl Agent {
 fn arm_guard(lease: Lease, cx: &mut Context) {
     let id = cx.next_action_id();
     let deadline = lease.guard_at(cx.timing());
-    cx.actions.push(Action::ArmGuard { id, lease, deadline });
+    // No successor can exist before then, so a client has nowhere else to go.
+    let renewed_at = lease.until.before(Duration::from_millis(cx.control.lease_ms()));
+    let logins_wait_until = renewed_at + cx.timing().suspect();
+    cx.actions.push(Action::ArmGuard { id, lease, deadline, logins_wait_until });
 }

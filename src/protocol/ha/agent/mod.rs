@@ -92,6 +92,8 @@ pub(crate) struct Agent {
     disarmed_at: ActionId,
     /// Whether this member has taken part in an election since the node started.
     has_stood_for_election: bool,
+    /// The last epoch whose primary was still running here when it had to be killed.
+    outlived_epoch: Option<Epoch>,
 }
 
 impl Agent {
@@ -141,7 +143,7 @@ impl Agent {
 
     /// I5: whether the lease allows the elected primary to accept writes now.
     fn has_lease(&self, cx: &Context) -> bool {
-        self.lease.is_some_and(|lease| lease.covers(cx.epoch(), cx.now, cx.timing()))
+        self.lease.is_some_and(|lease| lease.covers(cx.epoch(), cx.now))
     }
 
     /// See [`Core::has_sign_of_primary`](super::Core::has_sign_of_primary).

@@ -47,8 +47,6 @@ pub(super) struct Retry {
     pub(super) stop_at: Moment,
     /// The most recent restarts of a crashed primary, newest first.
     crashes: [Option<Moment>; CRASHES_MAX],
-    /// The last two epochs in which this member lost its lease, and when. The newest comes first.
-    lost_leases: [Option<(Epoch, Moment)>; 2],
 }
 
 impl Retry {
@@ -73,20 +71,6 @@ impl Retry {
     pub(super) fn keeps_crashing(&self, now: Moment) -> bool {
         self.crashes.iter().all(|at| at.is_some_and(|at| now.since(at) < CRASH_WINDOW))
     }
-
-    /// A lease that is lost once may be due to a problem elsewhere. If it is lost soon after
-    /// another lost lease or a crash, this member is the likely cause.
-    pub(super) fn keeps_losing_lease(&self, epoch: Epoch, now: Moment) -> bool {
-        let [Some((last, _)), before] = self.lost_leases else { return false };
-        let failed_at = before.map(|(_, at)| at).max(self.crashes[0]);
-        last == epoch && failed_at.is_some_and(|at| now.since(at) < CRASH_WINDOW)
-    }
-
-    fn note_lost_lease(&mut self, epoch: Epoch, now: Moment) {
-        if self.lost_leases[0].is_none_or(|(last, _)| last != epoch) {
-            self.lost_leases = [Some((epoch, now)), self.lost_leases[0]];
-        }
-    }
 }
 
 impl Agent {
@@ -106,9 +90,6 @@ impl Agent {
         if restarts_crashed_primary {
             self.retry.crashes.rotate_right(1);
             self.retry.crashes[0] = Some(since);
-        }
-        if matches!(stop_reason, Some(StopReason::Fenced(_))) {
-            self.retry.note_lost_lease(epoch, since);
         }
         if operation.replaces_data() {
             self.announce_replacement(matches!(operation, Operation::BaseBackup(_)), cx);

@@ -80,6 +80,7 @@ impl Agent {
             idle_ms: millis(now.since(self.postgres.committed_at)),
             stepped_down: self.stepped_down().map(|why| (cx.epoch(), why)),
             leased: self.has_lease(cx),
+            outlived_epoch: self.outlived_epoch,
             findings: self.findings(cx),
             disks: BTreeMap::new(),
             wall_clock: None,
@@ -215,7 +216,8 @@ impl Agent {
             Some(member) if member.kind == MemberKind::Witness => Role::Witness,
             _ if may_be_primary && self.why_killed(cx).is_some() => Role::Fencing,
             _ if self.operation().is_some_and(Operation::replaces_data) => Role::Rejoining,
-            _ if cx.is_elected() && is_promoted => Role::Primary,
+            _ if cx.is_elected() && is_promoted && self.has_lease(cx) => Role::Primary,
+            _ if cx.is_elected() && is_promoted => Role::Fencing,
             _ if cx.is_elected() => Role::Preparing,
             // Stay in `Rejoining` between attempts, because every role change runs the operator's
             // hook.

@@ -11,7 +11,7 @@ use crate::control::{ControlState, Positions};
 use crate::diagnostic;
 use crate::diagnostic::Diagnostic;
 use crate::health::{Finding, HealthCode};
-use crate::ids::{NodeId, millis};
+use crate::ids::NodeId;
 use crate::postgres::{Check, CheckFailure, Process};
 
 use crate::ha::report::{FailedCheck, Report};
@@ -108,15 +108,15 @@ impl<'a> Alive<'a> {
         let own = own.map(|failed| Duration::from_millis(failed.silent_ms));
         let no_login = own.max(self.unreachable(primary).map(|impairment| impairment.lasts))?;
         let lasts = no_login.min(Duration::from_millis(report.idle_ms));
-        let unresponsive = Duration::from_millis(self.control.settings.timing.unresponsive_ms);
+        let unresponsive = self.control.settings.timing.unresponsive();
         (lasts >= SHUT_OUT_AFTER.min(unresponsive / 2)).then_some(lasts)
     }
 
     /// Whether this member has been failing its checks for at least `unresponsive_ms`. A primary
     /// would be replaced after that long. The election avoids such a member if possible.
     pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
-        let limit = self.control.settings.timing.unresponsive_ms;
-        self.impairment(node).is_some_and(|impairment| millis(impairment.lasts) >= limit)
+        let limit = self.control.settings.timing.unresponsive();
+        self.impairment(node).is_some_and(|impairment| impairment.lasts >= limit)
     }
 
     /// Whether this member passes its own checks, and another member can log in to it.

@@ -199,8 +199,8 @@ impl Coordinator {
     fn timeout_with_backoff(&self, began: Moment) -> (Duration, u32) {
         let is_proven = began.since(self.current.since) >= PROVEN_AFTER;
         let before = if is_proven { 0 } else { self.control.unserved_epochs };
-        let limit_ms = self.control.settings.timing.unresponsive_ms << before.min(DOUBLINGS_MAX);
-        (Duration::from_millis(limit_ms), before)
+        let limit = self.control.settings.timing.unresponsive() * (1 << before.min(DOUBLINGS_MAX));
+        (limit, before)
     }
 }
 

@@ -1,8 +1,12 @@
 //! Failure detection: decides when to end the epoch if the primary does not step down on its own.
 //!
-//! While the primary's lease is valid, a failover requires two independent signals. The primary's
-//! node must have stopped reporting, and its PostgreSQL server must be unreachable from every
-//! standby. Restarting the node therefore does not cause a failover.
+//! Silence may be only a pause, so it has to outlast `failover_timeout_ms` (I15). It counts only
+//! while a majority is reporting. If all links are cut for ten seconds, the primary may well be the
+//! last to reconnect, and nobody could have been elected in the meantime anyway.
+//!
+//! While the primary's lease is valid, a failover also requires two independent signals.
+//! The primary's node must have stopped reporting, and its PostgreSQL server must be unreachable
+//! from every standby. Restarting the node therefore does not cause a failover.
 //!
 //! The leader's own links may be the problem, so it never relies on its own view (I13). A primary
 //! that gets no response from the leader contacts all voters, and each voter reports when it last
@@ -10,10 +14,11 @@
 //! reach a majority, the two majorities have a member in common, and the epoch continues.
 //!
 //! If both processes have died but the host is still up, both signals arrive immediately. The
-//! kernel refuses connections to the node and closes the replication streams.
+//! kernel refuses connections to the node and closes the replication streams. That is positive
+//! evidence, so the failover timeout does not apply.
 //!
-//! These rules affect only availability (I9). Ending an epoch is always safe, because the election
-//! checks its own conditions.
+//! These rules affect only availability (I9, I15). Ending an epoch is always safe, because the
+//! election checks its own conditions.
 
 use std::time::Duration;
 
@@ -59,7 +64,7 @@ impl Coordinator {
         if !self.rules.judge_silence_by_majority() {
             return now;
         }
-        let allowance = Duration::from_millis(self.control.settings.timing.suspect_ms / 2);
+        let allowance = self.control.settings.timing.shortest_suspect() / 2;
         now.min(self.majority_heard_at().map_or(self.leads_since, |at| at + allowance))
     }
 
@@ -82,8 +87,9 @@ impl Coordinator {
         if !is_promoted && now.since(self.current.progressed_at) > promotion_limit {
             return Some(EndReason::NotPromoted);
         }
-        let suspect = Duration::from_millis(timing.suspect_ms);
-        let long_wait = suspect + Duration::from_millis(control.lease_ms()) / 2;
+        let suspect = self.suspect(now, primary);
+        let half_a_lease = Duration::from_millis(control.lease_ms()) / 2;
+        let long_wait = suspect.max(timing.shortest_suspect() + half_a_lease);
         // The standbys cannot confirm a failure until one of them has connected to this primary, so
         // use a longer timeout until then.
         let silence_limit =
@@ -93,29 +99,53 @@ impl Coordinator {
         // for the lease to expire anyway.
         let can_be_quick = is_promoted && control.sync.relies_on_standbys();
         if can_be_quick && self.has_died(now, primary) {
-            return Some(EndReason::Silent);
+            return Some(EndReason::Refused);
         }
         if silence <= silence_limit {
             // The primary's heartbeats are arriving, but that does not prove that it holds a lease.
             // For example, our responses could be getting lost.
-            let no_lease_since = self.current.no_lease_since;
+            let heard_again_at = self.heard_again_at.unwrap_or_default();
+            let no_lease_since = self.current.no_lease_since.map(|since| since.max(heard_again_at));
             let cannot_renew = no_lease_since.is_some_and(|since| now.since(since) > long_wait);
             return cannot_renew.then_some(EndReason::CannotRenew);
         }
-        let lease_wait = control.longest_lease_wait();
-        // After this long, the epoch ends even if a standby can still reach PostgreSQL.
-        let is_overdue = silence > lease_wait + suspect;
+        // Without a lease, PostgreSQL serves no client, even if a standby can still reach it.
+        let is_fenced = self.is_silent_beyond_lease(now, primary);
         let is_received = self.last_received(primary).is_some_and(|at| now.since(at) <= suspect);
-        let has_second_signal = !is_received || is_overdue;
-        (has_second_signal || !self.rules.require_second_failure_signal())
-            .then_some(EndReason::Silent)
+        let has_second_signal = !is_received || is_fenced;
+        let why =
+            if self.has_exited(now, primary) { EndReason::Refused } else { EndReason::Silent };
+        (has_second_signal || !self.rules.require_second_failure_signal()).then_some(why)
+    }
+
+    fn has_exited(&self, now: Moment, primary: NodeId) -> bool {
+        self.refuses_since(primary).is_some() && !self.is_streaming(now, primary)
+    }
+
+    /// How long the primary may be silent.
+    pub(super) fn suspect(&self, now: Moment, primary: NodeId) -> Duration {
+        let timing = &self.control.settings.timing;
+        if self.has_exited(now, primary) || !self.rules.wait_for_silent_primary() {
+            timing.shortest_suspect()
+        } else {
+            timing.suspect()
+        }
+    }
+
+    /// Takes a period in which no majority was reporting out of the primary's silence.
+    pub(super) fn discount_silence(&mut self, from: Moment, until: Moment) {
+        if let Some(primary) = self.control.elected.primary
+            && self.rules.discount_time_without_majority()
+        {
+            self.current.silence_begins = until.min(self.last_heard(primary) + until.since(from));
+        }
     }
 
     /// When any member last heard from the elected primary's node. The timeout restarts with each
     /// new Raft leader and each new epoch.
     pub(super) fn last_heard(&self, primary: NodeId) -> Moment {
         let heard_at = self.last_contact(primary).unwrap_or_default();
-        heard_at.max(self.current.since).max(self.leads_since)
+        heard_at.max(self.current.silence_begins)
     }
 
     fn last_contact(&self, primary: NodeId) -> Option<Moment> {
@@ -150,17 +180,23 @@ impl Coordinator {
     /// streams. One standby is not enough, because a firewall between the primary and this leader
     /// can both refuse connections and reset the leader's own stream.
     fn has_died(&self, now: Moment, primary: NodeId) -> bool {
-        let Some(RefusedConnections { since, .. }) = self.current.refusal else { return false };
-        if self.last_contact(primary) > Some(since) {
-            return false;
-        }
+        let Some(since) = self.refuses_since(primary) else { return false };
         let epoch = self.current.epoch;
         let has_lost = |it: &LastReport| it.at >= since && it.lost_stream == Some(epoch);
-        let is_streaming =
-            self.recent_reports(now).any(|it| it.receiver_from(primary, epoch).is_some());
         let has_second_signal = self.last_reports.values().any(has_lost)
-            && !(is_streaming && self.rules.confirm_refusal_with_all_standbys());
+            && !(self.is_streaming(now, primary) && self.rules.confirm_refusal_with_all_standbys());
         has_second_signal || !self.rules.require_second_failure_signal()
+    }
+
+    /// Since when the primary's node has refused connections without any member hearing from it.
+    fn refuses_since(&self, primary: NodeId) -> Option<Moment> {
+        let RefusedConnections { since, .. } = self.current.refusal?;
+        (self.last_contact(primary) <= Some(since)).then_some(since)
+    }
+
+    /// Whether any standby still has its replication connection to the primary.
+    fn is_streaming(&self, now: Moment, primary: NodeId) -> bool {
+        self.recent_reports(now).any(|it| it.receiver_from(primary, self.current.epoch).is_some())
     }
 
     /// Tracks whether the primary's node is refusing Raft connections. If the node has only just

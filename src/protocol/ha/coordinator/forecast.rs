@@ -111,7 +111,7 @@ impl<'a> Forecaster<'a> {
             return Forecast::Blockers(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
         }
         let timing = &self.control.settings.timing;
-        let noticed = Duration::from_millis(timing.suspect_ms);
+        let noticed = timing.suspect();
         let is_quick = self.control.sync.relies_on_standbys();
         let lease = if is_quick { Duration::ZERO } else { timing.lease_wait(timing.lease_ms) };
         let replay = ready.iter().map(|report| replay_time(report)).max().unwrap_or_default();

@@ -75,6 +75,8 @@ pub(super) struct Coordinator {
     /// The last time that a report arrived after a majority had stopped reporting. This leader may
     /// have been frozen or cut off, so the reports that follow may have waited in a queue.
     heard_again_at: Option<Moment>,
+    /// The members whose nodes are refusing Raft connections.
+    refusing: BTreeSet<NodeId>,
     current: CurrentEpoch,
     /// When this leader first saw that the epoch had ended, and the control state version at that
     /// time. `None` while an epoch is active, and before the first election.
@@ -111,6 +113,9 @@ struct CurrentEpoch {
     epoch: Epoch,
     /// When this coordinator first saw the epoch.
     since: Moment,
+    /// The primary's silence is not counted from before this time. It is moved forward by any time
+    /// in which no majority was reporting.
+    silence_begins: Moment,
     /// No standby has received anything from this epoch's primary yet.
     is_unheard: bool,
     /// The newest WAL position that the primary has reported.
@@ -170,6 +175,7 @@ impl Coordinator {
             unconfirmed: BTreeMap::new(),
             last_reports: BTreeMap::new(),
             heard_again_at: None,
+            refusing: BTreeSet::new(),
             current: CurrentEpoch::new(control.elected.epoch, since),
             control,
             electing_since: None,
@@ -231,6 +237,7 @@ impl Coordinator {
             .or_else(|| self.change_sync_standbys(now, primary))
             // An outage has started or ended (`outage`).
             .or_else(|| self.record_outage(now))
+            .or_else(|| self.record_avoidable_failover(now))
             // The primary is out of disk space, but a standby is not (`full_disk`).
             .or_else(|| self.leave_full_disk(now, primary))
             // Record WAL positions for the next election (`election::known_wal`).
@@ -253,6 +260,7 @@ impl Coordinator {
         actions: &mut Vec<Action>,
     ) {
         self.voters.clone_from(&raft.voters);
+        self.refusing.clone_from(&raft.refusing);
         if now >= self.propose_after
             && let Some(Decision { command, reason }) = self.decide(now)
         {
@@ -312,7 +320,7 @@ impl Coordinator {
         let is_quiet = control.elected.primary.is_some() && control.switchover.is_none();
         let mut next = now.next_tick(if is_quiet { heartbeat * 2 } else { heartbeat / 2 });
         if let Some(primary) = control.elected.primary {
-            let suspect = Duration::from_millis(control.settings.timing.suspect_ms);
+            let suspect = self.suspect(now, primary);
             let by_standbys = self.last_reports.values().filter_map(LastReport::stream_heard_at);
             let heard = by_standbys.chain([self.last_heard(primary)]);
             let suspicious = heard.map(|at| at + suspect + Duration::from_millis(1));
@@ -349,7 +357,15 @@ impl Coordinator {
 impl CurrentEpoch {
     fn new(epoch: Epoch, since: Moment) -> Self {
         let outages = OutageMeter::new(since);
-        Self { epoch, since, progressed_at: since, outages, noted_wal_at: since, ..Self::default() }
+        Self {
+            epoch,
+            since,
+            silence_begins: since,
+            progressed_at: since,
+            outages,
+            noted_wal_at: since,
+            ..Self::default()
+        }
     }
 }
 

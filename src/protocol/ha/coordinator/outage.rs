@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use derive_more::Display;
 
-use crate::control::{Accuracy, Command, ControlState, Downtime, Writes};
+use crate::control::{Accuracy, Command, ControlState, Downtime, SilentPrimary, Writes};
 use crate::ids::{Lsn, Moment, NodeId, millis};
-use crate::postgres::WAL_SENDER_TIMEOUT;
 
 use super::Coordinator;
 use super::commit_flow::{CommitBlocker, CommitFlow, confirmed_lsn, why_closed};
@@ -92,6 +91,8 @@ impl Outage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 enum OutageCause {
     Blocked(CommitBlocker),
+    #[display("the primary was paused or cut off")]
+    Silent,
     #[display("the primary is out of disk space")]
     DiskFull,
     #[display("PostgreSQL is not accepting new connections, and commits have stopped")]
@@ -114,6 +115,13 @@ impl Coordinator {
         }
         let absent = self.absent_during_switchover(now);
         self.current.outages.next_record(now, &self.control, absent)
+    }
+
+    /// Notes in the history that a primary which was replaced for its silence had kept running.
+    pub(super) fn record_avoidable_failover(&self, now: Moment) -> Option<Command> {
+        let SilentPrimary { epoch, node, .. } = self.control.silent_primary?;
+        let has_outlived = self.recent_report(node, now)?.outlived_epoch == Some(epoch);
+        has_outlived.then_some(Command::NoteAvoidableFailover { epoch })
     }
 
     /// Why commits have stopped. Returns `None` if the outage has only just started. `status`
@@ -158,6 +166,16 @@ impl OutageMeter {
     /// Records that a standby had contact with the primary's PostgreSQL server.
     pub(super) fn on_stream_heard(&mut self, at: Moment) {
         self.received_at = self.received_at.max(at);
+    }
+
+    /// Called before [`Self::on_report`] if a majority has been reporting since the primary's last
+    /// report. Its lease may have outlasted the silence, but commits that wait for standbys cannot
+    /// have completed while no standby had any contact with it.
+    pub(super) fn note_silence(&mut self, control: &ControlState, now: Moment) {
+        let since = self.received_at.max(self.heard_at);
+        if control.sync.relies_on_standbys() && now.since(since) >= STALL_MIN {
+            self.close(Outage { since, accuracy: Accuracy::Measured, why: OutageCause::Silent });
+        }
     }
 
     /// Processes a report from the primary. `shut_out` is how long clients have apparently been
@@ -213,7 +231,8 @@ impl OutageMeter {
             // of contact even if the standby's node cannot report it.
             Some((CommitBlocker::TooFewStandbys, since)) if self.has_seen_service => {
                 let last_contact = self.received_at.max(commits.confirmed_at);
-                since.min(last_contact.max(now.before(WAL_SENDER_TIMEOUT + STALL_MIN)))
+                let timeout = control.settings.timing.replication_timeout();
+                since.min(last_contact.max(now.before(timeout + STALL_MIN)))
             }
             Some((_, since)) => since,
         };

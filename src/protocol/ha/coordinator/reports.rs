@@ -105,8 +105,11 @@ impl Coordinator {
             return;
         }
         let recovery = last.map(|last| last.recovery).unwrap_or_default().after(&report, now);
-        if self.majority_heard_at().is_some() && !self.hears_majority(now) {
-            self.heard_again_at = Some(now);
+        if let Some(majority_heard_at) = self.majority_heard_at()
+            && !self.hears_majority(now)
+        {
+            let discounted_until = self.heard_again_at.replace(now).unwrap_or_default();
+            self.discount_silence(majority_heard_at.max(discounted_until), now);
         }
         self.note_wal_of_primary(&report);
         if self.control.elected.primary == Some(node) {
@@ -114,7 +117,11 @@ impl Coordinator {
             note_since(&mut self.current.no_lease_since, !report.leased, now);
             let others = self.recent_reports(now).filter(|other| other.node != node);
             let shut_out = Alive::new(&self.control, others.chain([&report])).shut_out(node);
+            let last_report_at = self.last_reports.get(&node).map(|last| last.at);
             let CurrentEpoch { commits, outages, .. } = &mut self.current;
+            if last_report_at > self.heard_again_at {
+                outages.note_silence(&self.control, now);
+            }
             commits.on_report(&report, &self.control, now);
             outages.on_report(&report, (commits, shut_out), &self.control, now);
             if report.process == Process::Up {

@@ -23,7 +23,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::control::{Command, ControlState, SyncConfig};
+use crate::control::{Command, ControlState, SyncConfig, Timing};
 use crate::ids::{Lsn, Moment, NodeId};
 use crate::postgres::{Process, SyncStandbys};
 use crate::rules::Rules;
@@ -32,10 +32,11 @@ use super::Coordinator;
 use super::commit_flow::{CommitBlocker, confirmed_lsn};
 use crate::ha::report::{Report, report_limit};
 
-/// How long a synchronous standby may be disconnected before it is replaced. This allows enough
-/// time for a restart, so that routine maintenance does not remove the standby and then add it
-/// back.
-const DROP_AFTER: Duration = Duration::from_secs(3);
+/// A synchronous standby may be disconnected for at least this long. This allows enough time for a
+/// restart, so that routine maintenance does not remove the standby and then add it back.
+const DROP_AFTER_MIN: Duration = Duration::from_secs(3);
+/// How long replication may take to resume after a disturbance has ended.
+const RESUME_TIME: Duration = Duration::from_secs(2);
 /// The maximum lag at which a standby can become synchronous. A standby that is far behind could
 /// stall commits and keep the change from completing.
 const JOIN_WITHIN_BYTES: u64 = 1 << 20;
@@ -45,6 +46,11 @@ const FLAPPING_WITHIN: Duration = Duration::from_mins(10);
 /// How long a flapping standby must stream without a break before commits wait for it again. Each
 /// loss stalls commits for a few seconds, but there is only one copy in the meantime.
 const STEADY_AFTER: Duration = Duration::from_secs(30);
+
+/// How long a synchronous standby may confirm nothing before it is replaced.
+fn drop_after(timing: &Timing) -> Duration {
+    DROP_AFTER_MIN.max(timing.suspect() + RESUME_TIME)
+}
 
 /// Why a standby cannot be relied on, even if the primary still shows it as connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,18 +88,16 @@ impl Coordinator {
         // A primary that has failed together with its standby must not be declared the only copy,
         // so the standbys are judged as of the primary's latest report.
         let now = if control.allows_single_copy() { last.at } else { now };
-        let limit = report_limit(&control.settings.timing);
+        let limit = self.silence_limit();
         // A report that was queued does not show that the primary has outlived its standbys.
         let may_be_queued = self.heard_again_at.is_some_and(|at| now.since(at) <= limit);
         if may_be_queued && control.allows_single_copy() && self.rules.distrust_queued_reports() {
             return None;
         }
-        // A new leader must give every member time to report before treating it as unresponsive.
-        let has_listened = now.since(self.leads_since) > limit;
         // If the whole cluster is shutting down, the standby should remain electable.
         let may_go_alone = control.allows_single_copy() && !report.leaving;
         let absence = |node| match self.recent_report(node, now) {
-            None => has_listened.then_some((node, Absence::Silent)),
+            None => self.is_silent(node, report, now).then_some((node, Absence::Silent)),
             Some(it) if it.leaving || it.process == Process::Stopping => {
                 may_go_alone.then_some((node, Absence::Leaving))
             }
@@ -103,13 +107,32 @@ impl Coordinator {
         self.current.sync.next_step(now, control, report, &absent, self.rules)
     }
 
+    /// I15: how long a standby's node may be silent.
+    fn silence_limit(&self) -> Duration {
+        let timing = &self.control.settings.timing;
+        let limit = report_limit(timing);
+        if self.rules.wait_for_silent_standby() { limit.max(timing.suspect()) } else { limit }
+    }
+
+    /// A standby gets no patience if both its node and its server have exited. A new leader must
+    /// give every member time to report before treating it as unresponsive.
+    fn is_silent(&self, node: NodeId, primary: &Report, now: Moment) -> bool {
+        let control = &self.control;
+        let has_exited =
+            self.refusing.contains(&node) && !streaming(control, primary).contains_key(&node);
+        let limit =
+            if has_exited { report_limit(&control.settings.timing) } else { self.silence_limit() };
+        let heard_at = self.last_reports.get(&node).map_or(self.leads_since, |last| last.at);
+        now.since(heard_at) > limit
+    }
+
     /// Whether commits have made no progress for too long, and this standby is one of the reasons.
     /// Without `allow_single_copy`, such a primary is replaced instead (`cannot_serve`).
     fn holds_up_commits(&self, node: NodeId, primary: &Report, now: Moment) -> bool {
         let control = &self.control;
         let is_stalled = self.current.commits.blocked.is_some_and(|(why, since)| {
             matches!(why, CommitBlocker::WaitsForStandbys | CommitBlocker::TooFewStandbys)
-                && now.since(since) > DROP_AFTER
+                && now.since(since) > drop_after(&control.settings.timing)
         });
         let flush_lsn = streaming(control, primary).get(&node).copied();
         control.allows_single_copy() && is_stalled && flush_lsn <= confirmed_lsn(primary, control)
@@ -202,7 +225,7 @@ impl SyncProgress {
     ) -> BTreeSet<NodeId> {
         let is_present = |node: &NodeId| {
             let missing = self.missing_since.get(node);
-            missing.is_none_or(|since| now.since(*since) <= DROP_AFTER)
+            missing.is_none_or(|since| now.since(*since) <= drop_after(&control.settings.timing))
         };
         let present = current.standbys.iter().copied().filter(is_present);
         let caught_up =

@@ -59,6 +59,9 @@ pub(super) fn second_elected() -> ControlState {
     control
 }
 
+/// When `leased_primary(1_000)` is killed, unless its lease is renewed.
+pub(super) const KILLED_AT: u64 = 18_000;
+
 /// n1 as the primary of epoch 1, with a lease that was requested at `sent_ms`.
 pub(super) fn leased_primary(sent_ms: u64) -> Bench {
     leased_primary_in(Mode::Async, sent_ms)
@@ -121,18 +124,28 @@ fn a_lease_is_counted_from_when_it_was_requested() {
 }
 
 #[test]
-fn a_primary_is_fenced_before_its_lease_ends() {
+fn a_primary_without_a_lease_is_killed_only_after_unresponsive_ms() {
     let mut bench = leased_primary(1_000);
     bench.actions.clear();
-    bench.step(2_790, Event::Wake);
-    assert!(!bench.operations().contains(&Operation::Stop(StopMode::Immediate)));
-    bench.step(2_801, Event::Wake);
-    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    bench.step(3_000, Event::Wake);
     assert_eq!(bench.core.role(), Role::Fencing);
+    bench.step(KILLED_AT - 1, Event::Wake);
+    assert_eq!(bench.operations(), []);
+    bench.step(KILLED_AT, Event::Wake);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
 
 #[test]
-fn a_primary_is_fenced_as_soon_as_its_epoch_ends() {
+fn a_primary_continues_if_its_expired_lease_is_renewed() {
+    let mut bench = leased_primary(1_000);
+    bench.step(3_000, Event::Wake);
+    renew_lease(&mut bench, 3_100, 3_105, 1);
+    arm_as_asked(&mut bench, 3_106);
+    assert_eq!((bench.core.role(), bench.operations()), (Role::Primary, vec![]));
+}
+
+#[test]
+fn a_primary_is_killed_as_soon_as_its_epoch_ends() {
     let mut bench = leased_primary(1_000);
     bench.actions.clear();
     bench.step(1_100, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
@@ -142,8 +155,8 @@ fn a_primary_is_fenced_as_soon_as_its_epoch_ends() {
 #[test]
 fn the_guard_is_disarmed_after_postgresql_was_seen_down() {
     let mut bench = leased_primary(1_000);
-    bench.step(2_801, Event::Wake);
-    finish(&mut bench, 2_900);
+    bench.step(KILLED_AT, Event::Wake);
+    finish(&mut bench, KILLED_AT + 100);
     bench.actions.clear();
     let down = Observation {
         process: Process::Down { clean: false },
@@ -151,7 +164,7 @@ fn the_guard_is_disarmed_after_postgresql_was_seen_down() {
         flush_lsn: None,
         ..standby(100)
     };
-    bench.sees(2_950, down);
+    bench.sees(KILLED_AT + 150, down);
     assert!(bench.actions.contains(&Action::DisarmGuard { epoch: Epoch(1) }));
 }
 
@@ -168,11 +181,13 @@ fn a_restarted_node_takes_the_lease_from_its_guard() {
 }
 
 #[test]
-fn a_restarted_node_without_a_lease_fences_its_primary() {
+fn a_restarted_node_without_a_lease_waits_for_one_before_it_kills_its_primary() {
     let control = with_primary(3, Mode::Async);
     let seen = primary(&control, 100);
     let mut bench = Bench::new(1, control);
-    bench.sees(10, seen);
+    bench.sees(10, seen.clone());
+    assert_eq!(bench.operations(), []);
+    bench.sees(15_010, seen);
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
 
@@ -473,9 +488,9 @@ fn disarms(bench: &Bench) -> bool {
 fn an_observation_from_before_a_stop_does_not_bring_the_server_back() {
     let mut bench = leased_primary(1_000);
     let running = bench.core.agent.postgres.last().cloned().unwrap();
-    bench.step(9_000, Event::Wake);
-    finish(&mut bench, 9_010);
-    bench.answer_observation(9_020, running);
+    bench.step(KILLED_AT, Event::Wake);
+    finish(&mut bench, KILLED_AT + 10);
+    bench.answer_observation(KILLED_AT + 20, running);
     assert!(bench.report().process.is_down());
 }
 
@@ -499,14 +514,17 @@ fn a_late_observation_is_dropped() {
 #[test]
 fn only_an_observation_after_the_last_operation_disarms_the_guard() {
     let mut bench = leased_primary(1_000);
-    bench.step(1_211, Event::Wake);
+    bench.step(KILLED_AT - 1, Event::Wake);
     let (early, _) = bench.core.agent.postgres.requested.expect("an observation is in progress");
-    bench.step(2_801, Event::Wake);
-    finish(&mut bench, 2_900);
+    bench.step(KILLED_AT, Event::Wake);
+    finish(&mut bench, KILLED_AT + 100);
     bench.actions.clear();
-    bench.step(2_910, Event::Observed { id: early, outcome: Outcome::Done(Box::new(down())) });
+    bench.step(
+        KILLED_AT + 110,
+        Event::Observed { id: early, outcome: Outcome::Done(Box::new(down())) },
+    );
     assert!(!disarms(&bench), "the observation is older than the stop");
-    bench.answer_observation(2_920, down());
+    bench.answer_observation(KILLED_AT + 120, down());
     assert!(disarms(&bench));
 }
 
@@ -545,19 +563,6 @@ fn an_old_answer_of_a_disarmed_guard_gives_no_lease() {
     assert!(disarms(&bench));
     arm_as_asked(&mut bench, 1_180);
     assert_eq!(bench.core.lease(), None);
-}
-
-/// An operator may change the margins between the renewal and the guard's response.
-#[test]
-fn new_margins_do_not_move_the_end_of_a_lease() {
-    let mut bench = leased_primary(1_000);
-    renew_lease(&mut bench, 1_500, 1_505, 1);
-    let mut control = with_primary(3, Mode::Async);
-    control.settings.timing.fence_margin_ms = 600;
-    control.settings.timing.guard_margin_ms = 500;
-    bench.step(1_510, Event::Control(Arc::new(control)));
-    arm_as_asked(&mut bench, 1_520);
-    assert_eq!(bench.core.lease().expect("a lease").until, at(3_500));
 }
 
 /// I5: after a promotion, the last observation still shows a standby.

@@ -22,9 +22,8 @@ fn decide_after(control: &ControlState, holder_heard_ms: u64, silent_ms: u64) ->
     primary.leased = true;
     primary.sync = control.sync.setting().expect("a target");
     coordinator.on_report(primary, at(holder_heard_ms));
-    for node in [2, 3] {
-        coordinator.on_report(standby_of_first(node, silent_ms), at(5_000));
-    }
+    let reports = [2, 3].map(|node| standby_of_first(node, silent_ms));
+    keep_reporting(&mut coordinator, &reports, holder_heard_ms, 5_000);
     next_command(&mut coordinator, 5_000)
 }
 
@@ -43,6 +42,18 @@ fn a_failover_needs_two_signals() {
     assert!(!ends_epoch(decide_after(&control, 4_000, 10).as_ref()), "a standby receives WAL");
     assert!(ends_epoch(decide_after(&control, 4_000, 900).as_ref()), "both signals");
     assert!(ends_epoch(decide_after(&control, 1_000, 10).as_ref()), "its lease has expired");
+}
+
+#[test]
+fn time_without_a_majority_does_not_count_as_silence() {
+    let mut coordinator = leading(&with_primary(3, Mode::Async));
+    let standbys = [2, 3].map(|node| standby_of_first(node, 9_000));
+    keep_reporting(&mut coordinator, &standbys, 0, 1_000);
+    coordinator.on_report(Report { leased: true, ..detached(1, 100) }, at(1_000));
+    keep_reporting(&mut coordinator, &standbys, 9_000, 9_400);
+    assert!(!ends_epoch(next_command(&mut coordinator, 9_400).as_ref()));
+    keep_reporting(&mut coordinator, &standbys, 9_400, 9_800);
+    assert!(ends_epoch(next_command(&mut coordinator, 9_800).as_ref()));
 }
 
 #[test]
@@ -87,7 +98,8 @@ fn a_primary_whose_host_refuses_connections_is_replaced_at_once() {
         let lost = Report { receiver: None, ..streaming.clone() };
         reports(5_020, if stream_ended { lost } else { streaming });
         let decision = coordinator.decide(at(5_020));
-        ends_epoch(decision.map(|decision| decision.command).as_ref())
+        let command = decision.map(|decision| decision.command);
+        matches!(command, Some(Command::EndEpoch { why: EndReason::Refused, .. }))
     };
     assert!(decide_after(Mode::QuorumSync, true, false), "node and PostgreSQL are gone");
     assert!(!decide_after(Mode::QuorumSync, false, false), "only the node was restarted");
@@ -110,9 +122,7 @@ fn a_new_primary_without_standbys_may_be_silent_for_longer() {
         primary.leased = true;
         let last = 5_000 - silent_ms;
         coordinator.on_report(primary, at(last));
-        for node in [2, 3] {
-            coordinator.on_report(detached(node, 100), at(4_990));
-        }
+        keep_reporting(&mut coordinator, &[detached(2, 100), detached(3, 100)], last, 4_990);
         ends_epoch(next_command(&mut coordinator, 5_000).as_ref())
     };
     assert!(decide_after(true, 700), "a standby was connected before");

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::agent::{
-    arm_as_asked, finish, finish_as, hears_leader, leased_primary, leased_primary_in, renew_lease,
-    second_elected,
+    KILLED_AT, arm_as_asked, finish, finish_as, hears_leader, leased_primary, leased_primary_in,
+    renew_lease, second_elected,
 };
 use super::fixtures::*;
 use crate::control::{ClusterRequest, Command, ControlState, Downtime, EndReason, Mode};
@@ -84,13 +84,13 @@ fn a_switchover_goes_on_after_a_clean_shutdown_only() {
 #[test]
 fn a_failed_stop_is_tried_again_after_a_short_wait() {
     let mut bench = leased_primary(1_000);
-    bench.step(2_801, Event::Wake);
+    bench.step(KILLED_AT, Event::Wake);
     bench.actions.clear();
-    finish_as(&mut bench, 2_802, fails());
-    bench.step(2_803, Event::Wake);
+    finish_as(&mut bench, KILLED_AT + 1, fails());
+    bench.step(KILLED_AT + 2, Event::Wake);
     assert_eq!(bench.operations(), []);
     assert_eq!(bench.core.role(), Role::Fencing);
-    bench.step(2_853, Event::Wake);
+    bench.step(KILLED_AT + 52, Event::Wake);
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
 
@@ -114,11 +114,11 @@ fn a_hung_primary_that_answers_again_before_its_lease_ends_goes_on() {
 #[test]
 fn an_immediate_stop_that_never_returns_is_repeated() {
     let mut bench = leased_primary(1_000);
-    bench.step(2_801, Event::Wake);
+    bench.step(KILLED_AT, Event::Wake);
     bench.actions.clear();
-    bench.step(12_000, Event::Wake);
+    bench.step(KILLED_AT + 9_200, Event::Wake);
     assert_eq!(bench.operations(), []);
-    bench.step(12_900, Event::Wake);
+    bench.step(KILLED_AT + 10_100, Event::Wake);
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
 

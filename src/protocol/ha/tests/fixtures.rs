@@ -60,7 +60,8 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
         };
         (NodeId(n), member)
     });
-    let timing = Timing { lease_ms: 2_000, ..Timing::default() };
+    // The simulator tests longer failover timeouts.
+    let timing = Timing { lease_ms: 2_000, failover_timeout_ms: 200, ..Timing::default() };
     let longest_lease_ms = timing.lease_ms;
     let settings = Settings { mode, timing, longest_lease_ms, ..Settings::default() };
     let mut control = ControlState::default();
@@ -162,6 +163,20 @@ pub(super) fn primary(control: &ControlState, flush_lsn: u64) -> Observation {
     }
 }
 
+/// Repeats these reports ten times a second.
+pub(super) fn keep_reporting(
+    coordinator: &mut Coordinator,
+    reports: &[Report],
+    from_ms: u64,
+    until_ms: u64,
+) {
+    for ms in (from_ms..until_ms).step_by(100).chain([until_ms]) {
+        for report in reports {
+            coordinator.on_report(report.clone(), at(ms));
+        }
+    }
+}
+
 /// The report of a member that has detached from epoch 1.
 pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
     Report {
@@ -172,6 +187,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         created_by: None,
         checked_upgrade: None,
         may_be_first: false,
+        outlived_epoch: None,
         zone: None,
         process: Process::Up,
         role: ServerRole::Standby,

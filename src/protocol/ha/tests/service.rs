@@ -531,15 +531,15 @@ fn an_outage_begins_when_postgres_stops_serving_and_not_when_its_node_falls_sile
     let mut coordinator = leading(&control);
     let mut reports = healthy(3);
     coordinator.on_report(reports.remove(0), at(1_000));
-    for mut report in reports {
+    for report in &mut reports {
         report.receiver = Some(ReceiverReport {
             upstream: NodeId(1),
             epoch: Epoch(1),
             silent_ms: 700,
             is_forwarded: false,
         });
-        coordinator.on_report(report, at(3_500));
     }
+    keep_reporting(&mut coordinator, &reports, 1_000, 3_500);
     let decision = coordinator.decide(at(3_500)).expect("a decision");
     let ended = Command::EndEpoch {
         epoch: Epoch(1),

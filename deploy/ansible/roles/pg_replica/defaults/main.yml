@@ -37,7 +37,7 @@ pg_replica_hba: "{{ pg_replica_clients | map('regex_replace', '^(.+)$', 'hostssl
 pg_replica_parameters: {}
 # Backup settings, such as `repository: /backup`. See docs/tasks/backup.md.
 pg_replica_backup: {}
-# Any other settings, such as `timing: {lease_ms: 3000}`.
+# Any other settings, such as `timing: {failover_timeout_ms: 5000}`.
 pg_replica_settings: {}
 
 # This host's zone, such as the name of its data center.

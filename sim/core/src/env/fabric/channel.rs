@@ -14,7 +14,7 @@ use crate::streams::lock;
 
 use super::Fabric;
 use super::deliveries::{Delivery, DeliveryQueue};
-use super::link::Route;
+use super::link::{RETRY_FIRST, Route};
 
 /// One direction of a TCP connection. Its clones are the same channel.
 #[derive(Clone)]
@@ -34,12 +34,26 @@ pub(super) struct ChannelState {
     scheduled: bool,
     /// Nothing may arrive before this time: the previous arrival, or the next retransmission.
     not_before: Duration,
+    /// When a link with limited bandwidth has transmitted all segments sent so far.
+    transmitted_at: Duration,
     closed: bool,
 }
 
 struct Segment {
     arrives_at: Duration,
+    /// When a retransmission gets through, if the link keeps losing packets until then.
+    retransmitted_at: Duration,
     deliver: Box<dyn FnOnce() + Send>,
+}
+
+impl Segment {
+    /// When the segment may arrive. Its retransmissions stop being lost once the link has healed.
+    fn next_attempt(&self, is_lossy: bool) -> Duration {
+        if !is_lossy {
+            return self.arrives_at;
+        }
+        self.arrives_at.max(self.retransmitted_at.min(true_now() + RETRY_FIRST))
+    }
 }
 
 impl Channel {
@@ -50,24 +64,33 @@ impl Channel {
             segments: VecDeque::new(),
             scheduled: false,
             not_before: Duration::ZERO,
+            transmitted_at: Duration::ZERO,
             closed: false,
         };
         Self { fabric, channel: Arc::new(Mutex::new(state)) }
     }
 
-    /// Sends a segment. It arrives once and after all earlier ones, unless the channel is closed
-    /// before.
+    /// Sends a segment whose size is negligible. It arrives once and after all earlier ones, unless
+    /// the channel is closed before.
     pub fn send(&self, deliver: impl FnOnce() + Send + 'static) {
-        let now = true_now();
+        self.send_bytes(0, deliver);
+    }
+
+    /// The same for a message that is large enough for the link's bandwidth to matter.
+    pub fn send_bytes(&self, bytes: u64, deliver: impl FnOnce() + Send + 'static) {
         let route = lock(&self.channel).route;
-        let latency = self.fabric.draw_segment_latency(route);
+        let (latency, retries) = self.fabric.draw_segment_latency(route);
+        let transmission = self.fabric.fault(route).transmission_time(bytes);
         let mut state = lock(&self.channel);
         if state.closed {
             return;
         }
-        let arrives_at = (now + latency).max(state.not_before);
+        state.transmitted_at = state.transmitted_at.max(true_now()) + transmission;
+        let arrives_at = (state.transmitted_at + latency).max(state.not_before);
+        let retransmitted_at = state.transmitted_at + latency + retries;
         state.not_before = arrives_at;
-        state.segments.push_back(Segment { arrives_at, deliver: Box::new(deliver) });
+        let deliver = Box::new(deliver);
+        state.segments.push_back(Segment { arrives_at, retransmitted_at, deliver });
         if !state.scheduled {
             state.scheduled = true;
             drop(state);
@@ -128,9 +151,10 @@ pub(super) fn deliver_due(fabric: &Fabric, channel: &ChannelRef) {
         state.links.entry((route.from, route.to)).or_default().wait(channel.clone(), route);
         return;
     }
+    let is_lossy = fabric.fault(route).loss > 0.0;
     loop {
         let mut state = lock(channel);
-        let Some(arrives_at) = state.segments.front().map(|segment| segment.arrives_at) else {
+        let Some(arrives_at) = state.segments.front().map(|it| it.next_attempt(is_lossy)) else {
             state.scheduled = false;
             return;
         };

@@ -66,6 +66,15 @@ pub struct LinkFault {
     pub jitter: Duration,
     /// The probability that a datagram arrives twice.
     pub duplicate: f64,
+    /// The bandwidth of each connection in kbit/s, if it is limited.
+    pub kbit: Option<u32>,
+}
+
+impl LinkFault {
+    /// How long it takes to put this many bytes on the link.
+    pub(super) fn transmission_time(&self, bytes: u64) -> Duration {
+        self.kbit.map_or(Duration::ZERO, |kbit| Duration::from_millis(bytes * 8) / kbit)
+    }
 }
 
 /// A direction between two hosts, and the port.

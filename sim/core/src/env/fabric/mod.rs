@@ -243,14 +243,15 @@ impl Fabric {
         state.links.get(&(route.from, route.to)).map_or_else(LinkFault::default, |link| link.fault)
     }
 
-    /// Draws how long a segment of a channel takes. A lost segment is sent again, which only delays
-    /// it.
-    fn draw_segment_latency(&self, route: Route) -> Duration {
+    /// Draws how long a segment of a channel takes, and how much its retransmissions add. A lost
+    /// segment is sent again, which only delays it.
+    fn draw_segment_latency(&self, route: Route) -> (Duration, Duration) {
         if route.is_local() {
-            return LOOPBACK;
+            return (LOOPBACK, Duration::ZERO);
         }
         let fault = self.fault(route);
-        let mut latency = draw_latency(&self.0.stream, &fault);
+        let latency = draw_latency(&self.0.stream, &fault);
+        let mut retries = Duration::ZERO;
         let mut retry = link::RETRY_FIRST;
         // Bounded, so that a link that loses every packet delays a segment by a minute and not
         // forever.
@@ -258,10 +259,10 @@ impl Fabric {
             if !self.0.stream.chance(fault.loss) {
                 break;
             }
-            latency += retry;
+            retries += retry;
             retry = (retry * 2).min(link::RETRY_LONGEST);
         }
-        latency
+        (latency, retries)
     }
 
     fn resume(&self, channels: Vec<(channel::ChannelRef, Duration)>) {

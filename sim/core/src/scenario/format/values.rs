@@ -18,7 +18,7 @@ use super::{parse_duration, write_duration};
 /// The names in a file of a variant of the enum `of`.
 pub(super) fn names_of(of: &str, variant: &'static &'static str) -> &'static [&'static str] {
     match (of, *variant) {
-        ("Fault", "link") => &["loss", "delay", "latency", "duplicate", "reorder"],
+        ("Fault", "link") => &["loss", "delay", "latency", "bandwidth", "duplicate", "reorder"],
         ("Fault", "older") => &whole_host::NAMES,
         ("Fault", "disk") => {
             &["disk-slow", "disk-stall", "disk-full", "disk-error", "disk-bit-flips"]

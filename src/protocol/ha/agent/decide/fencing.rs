@@ -1,21 +1,25 @@
-//! I5: decides whether the local PostgreSQL server may still accept writes. If not, the server is
-//! killed immediately, even if an operation is in progress.
+//! Decides when a server that must not accept writes is killed.
+//!
+//! A primary without a lease is *fenced*: the extension makes its clients wait (I5), without any
+//! help from the node. That step can be undone, because the sessions simply continue once the lease
+//! is renewed. A kill cannot be undone, so the agent kills the server only if its epoch has ended,
+//! or if it has had no lease for `unresponsive_ms` (I15). It then does so immediately, even if an
+//! operation is in progress. The guard enforces the second limit in case the node itself fails.
 //!
 //! The decision is based on the last observation, regardless of its age. Suppose that n1 was last
-//! seen as a writable primary, and that its observations and heartbeats then both start to time
-//! out. Waiting for a fresh observation would leave n1 writable while n2 is being promoted, so we
-//! assume the worst. The guard enforces the same lease in case the node itself fails.
+//! seen as a primary, and that its observations then start to time out. Waiting for a fresh one
+//! could leave n1's clients waiting forever after n2 has been promoted, so we assume the worst.
 
 use std::time::Duration;
 
 use crate::ids::{Epoch, NodeId, SystemId};
-use crate::postgres::StopMode;
+use crate::postgres::{Process, StopMode};
 
 use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::context::Context;
 
-/// Why PostgreSQL must no longer accept writes.
+/// Why a primary's server is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum FenceReason {
     /// The server was promoted in a different epoch. The first field is the server's epoch, and the
@@ -28,11 +32,8 @@ pub enum FenceReason {
     /// Another member was elected.
     #[display("{_0} is the elected primary for epoch {}", _1.0)]
     OtherPrimary(NodeId, Epoch),
-    /// The lease is about to expire, and the remaining time is needed to stop the server.
-    #[display("its lease expires in {} ms and was not renewed", _0.as_millis())]
-    LeaseEnds(Duration),
     /// The lease has expired. The field says how long ago it expired.
-    #[display("its lease expired {} ms ago and was not renewed", _0.as_millis())]
+    #[display("its lease expired {} s ago and was not renewed", _0.as_secs())]
     LeaseEnded(Duration),
     /// The node holds no lease for this epoch.
     #[display("it has no lease for epoch {}", _0.0)]
@@ -40,22 +41,37 @@ pub enum FenceReason {
 }
 
 impl Agent {
-    /// Returns why PostgreSQL must be killed now, or `None` if no fencing is needed.
+    /// Returns why PostgreSQL must be killed now, or `None` if it may keep running.
     pub(crate) fn must_fence(&self, cx: &Context) -> Option<FenceReason> {
-        if !cx.rules.node_fences() {
+        if !cx.rules.node_kills_former_primary() {
             return None;
         }
         let epoch = self.writable_epoch(cx)?;
-        let lease_end = self.lease.filter(|lease| lease.epoch == epoch).map(|lease| lease.until);
-        Some(match (cx.control.elected.primary, lease_end) {
-            _ if epoch != cx.epoch() => FenceReason::OtherEpoch(epoch, cx.epoch()),
-            (None, _) => FenceReason::EpochEnded(epoch),
-            (Some(primary), _) if primary != cx.me => FenceReason::OtherPrimary(primary, epoch),
-            _ if self.has_lease(cx) || !cx.rules.require_lease_to_write() => return None,
-            (_, Some(end)) if cx.now < end => FenceReason::LeaseEnds(end.since(cx.now)),
-            (_, Some(end)) => FenceReason::LeaseEnded(cx.now.since(end)),
-            (_, None) => FenceReason::NoLease(epoch),
-        })
+        match cx.control.elected.primary {
+            _ if epoch != cx.epoch() => Some(FenceReason::OtherEpoch(epoch, cx.epoch())),
+            None => Some(FenceReason::EpochEnded(epoch)),
+            Some(primary) if primary != cx.me => Some(FenceReason::OtherPrimary(primary, epoch)),
+            Some(_) if self.has_lease(cx) => None,
+            Some(_) => self.overdue_lease(epoch, cx),
+        }
+    }
+
+    /// Returns the reason once the elected primary has waited long enough for a lease.
+    fn overdue_lease(&self, epoch: Epoch, cx: &Context) -> Option<FenceReason> {
+        let limit = if cx.rules.wait_for_lease_renewal() {
+            cx.timing().unresponsive()
+        } else {
+            Duration::ZERO
+        };
+        if let Some(lease) = self.lease.filter(|lease| lease.epoch == epoch) {
+            let lapse = cx.now.since(lease.until);
+            return (lapse >= limit).then_some(FenceReason::LeaseEnded(lapse));
+        }
+        // The node and the guard have both restarted. Only the extension can report a server as up,
+        // so any other server may have been started without it.
+        let is_fenced = self.postgres.is(Process::Up);
+        let is_overdue = cx.now.since(self.epoch_since) >= limit;
+        (is_overdue || !is_fenced).then_some(FenceReason::NoLease(epoch))
     }
 
     /// Returns the epoch in which PostgreSQL is writable or is about to become writable. Returns

@@ -10,8 +10,8 @@ use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::context::Context;
 
-/// How long to wait for PostgreSQL to respond. This is long enough to ride out a load spike, and
-/// short enough to fail over within seconds.
+/// How long an observation remains trustworthy once new ones are failing. This is long enough to
+/// ride out a load spike.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 /// How long a single fsync may take on a busy host.
 pub(super) const SLOW_FSYNC: Duration = Duration::from_secs(5);
@@ -21,6 +21,18 @@ pub(crate) const QUICK_COPIES_MAX: u32 = 6;
 /// short, because each attempt forces a checkpoint on the primary. The delay is canceled after an
 /// election or an operator request.
 pub(crate) const COPY_BACKOFF: Duration = Duration::from_secs(30);
+
+/// A hung primary keeps its lease this much longer than [`answer_limit`], so that it can be killed
+/// and restarted before another member takes over.
+const KILL_TIME: Duration = Duration::from_millis(500);
+
+/// How long PostgreSQL may fail to respond before it is killed.
+pub(crate) fn answer_limit(cx: &Context) -> Duration {
+    if !cx.rules.wait_for_paused_server() {
+        return ANSWER_LIMIT;
+    }
+    cx.timing().failover_timeout().max(ANSWER_LIMIT)
+}
 
 /// How long an operation may go without observable progress.
 fn progress_limit(operation: &Operation, timing: &Timing) -> Duration {
@@ -90,7 +102,11 @@ impl Agent {
 
     /// How long PostgreSQL may be down on the primary before another member should take over.
     pub(crate) fn restart_limit(&self, cx: &Context) -> Duration {
-        self.extend_for_slow_fsync(self.extend_for_upgrade(cx.control.restart_limit(), cx))
+        let mut limit = self.extend_for_upgrade(cx.control.restart_limit(), cx);
+        if self.postgres.is(Process::Hung) {
+            limit = limit.max(answer_limit(cx) + KILL_TIME);
+        }
+        self.extend_for_slow_fsync(limit)
     }
 
     /// Extends a timeout if the server appears hung but is waiting for its disk. Opening a session

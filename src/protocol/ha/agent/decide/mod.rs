@@ -3,12 +3,12 @@
 //!
 //! # When is PostgreSQL killed?
 //!
-//! The agent kills PostgreSQL when the server must no longer accept writes ([`fencing`]), and when
+//! The agent kills PostgreSQL when the server has lost the primary role ([`fencing`]), and when
 //! it has hung or stalled ([`remedies`]). Both cases go through [`stop`], which logs the reason.
 //!
 //! The kill itself is implemented in `src/host/postgres/process/kill.rs`. That file also lists the
 //! cases in which the host layer kills the server on its own initiative, for example when the data
-//! directory has vanished. If the node fails to fence the server in time, the guard kills it
+//! directory has vanished. If the node fails to kill a former primary in time, the guard kills it
 //! (`src/host/guard/process.rs`).
 
 pub(super) mod fencing;

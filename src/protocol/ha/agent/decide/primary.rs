@@ -42,7 +42,7 @@ impl Situation<'_> {
         // A member that has given up on restarting PostgreSQL no longer renews its lease, so it
         // must be able to step down without a lease.
         let has_given_up = self.is_down_too_long(state) && seen.process.is_down();
-        if !agent.has_lease(cx) && !has_given_up && cx.rules.require_lease_to_write() {
+        if !agent.has_lease(cx) && !has_given_up {
             return self.detach_if_attached();
         }
         if seen.system_id.is_none() {
@@ -115,9 +115,6 @@ impl Situation<'_> {
                 Some(why) => self.step_down(&format!("its disk has failed: {why}")),
                 None if self.agent.retry.keeps_crashing(self.cx.now) => {
                     self.step_down("PostgreSQL keeps crashing")
-                }
-                None if self.agent.retry.keeps_losing_lease(self.cx.epoch(), self.cx.now) => {
-                    self.end_epoch(EndReason::CannotRenew)
                 }
                 // The election waits for this member to recover.
                 None => self.end_epoch(EndReason::PostgresStopped),

@@ -10,7 +10,7 @@ use crate::control::EndReason;
 use crate::ids::Moment;
 use crate::postgres::{Observation, Process, ServerRole, StartMode, StopMode};
 
-use super::limits::ANSWER_LIMIT;
+use super::limits::{ANSWER_LIMIT, answer_limit};
 use super::standby::upstream_to_follow;
 use super::stop::{Overdue, StopReason, Symptom};
 use crate::ha::action::Operation;
@@ -131,13 +131,13 @@ fn kill_slow_primary(agent: &Agent, cx: &Context) -> Option<Remedy> {
     agent.primary_overdue(cx).map(Remedy::Kill)
 }
 
-/// I5: a primary that cannot be observed may be dead, or may still be writing. Killing the server
+/// A primary that cannot be observed may be dead, or may still be writing. Killing the server
 /// ensures that it has stopped.
 fn kill_unobservable_primary(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if agent.running.is_some() || agent.is_down(cx) {
         return None;
     }
-    agent.unobservable_for(ANSWER_LIMIT, cx).map(Remedy::Kill)
+    agent.unobservable_for(answer_limit(cx), cx).map(Remedy::Kill)
 }
 
 /// Steps down if observations still fail after the server has been killed. Such failures mean that
@@ -146,7 +146,7 @@ fn step_down_if_unobservable(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if !agent.is_free(cx) {
         return None;
     }
-    agent.unobservable_for(ANSWER_LIMIT, cx).map(Remedy::StepDown)
+    agent.unobservable_for(answer_limit(cx), cx).map(Remedy::StepDown)
 }
 
 /// Once the server has stopped, the node can inspect its files. If they are undamaged, the server
@@ -167,9 +167,9 @@ fn restart_unobservable_standby(agent: &Agent, cx: &Context) -> Option<Remedy> {
     } else if !agent.may_restart_unobserved(cx) {
         return None;
     } else if agent.may_confirm_commits(cx) {
-        agent.restart_backoff(SLOW_BACKOFF)
+        agent.restart_backoff(SLOW_BACKOFF).max(answer_limit(cx))
     } else {
-        agent.restart_backoff(FAST_BACKOFF)
+        agent.restart_backoff(FAST_BACKOFF).max(answer_limit(cx))
     };
     Some(Remedy::Restart(StopMode::Immediate, agent.unobservable_for(limit, cx)?))
 }
@@ -184,7 +184,7 @@ fn kill_if_logins_hang(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if blocks_failover {
         return Some(agent.kill_now(Symptom::NoLogin, cx));
     }
-    let unresponsive = Duration::from_millis(cx.timing().unresponsive_ms);
+    let unresponsive = cx.timing().unresponsive();
     // A primary gets twice as long, so that the Raft leader has time to fail over first.
     let limit = if cx.is_elected() { unresponsive * 2 } else { unresponsive };
     agent.overdue(Symptom::NoLogin, since, limit, cx).map(Remedy::Kill)
@@ -206,7 +206,7 @@ fn kill_hung_server(agent: &Agent, cx: &Context) -> Option<Remedy> {
         return None;
     }
     if let Some(since) = agent.postgres.since(Process::Hung) {
-        let limit = agent.extend_for_slow_fsync(ANSWER_LIMIT);
+        let limit = agent.extend_for_slow_fsync(answer_limit(cx));
         return agent.overdue(Symptom::Hung, since, limit, cx).map(Remedy::Kill);
     }
     let since = agent.postgres.since(Process::Stopping)?.max(agent.postgres.progressed_at);
@@ -252,9 +252,10 @@ fn restore_streaming(agent: &Agent, cx: &Context) -> Option<Remedy> {
     if !agent.is_idle(cx) {
         return None;
     }
-    // PostgreSQL never replaces a stuck WAL receiver, so there is nothing to wait for.
+    // PostgreSQL never replaces a suspended WAL receiver.
     let is_stuck = agent.postgres.last()?.receiver.is_some_and(|receiver| receiver.is_stuck);
-    if !stall.has_reconnected && (is_stuck || cx.now.since(stall.since) > RECONNECT_AFTER) {
+    let patience = if is_stuck { answer_limit(cx) } else { RECONNECT_AFTER };
+    if !stall.has_reconnected && cx.now.since(stall.since) > patience {
         return Some(Remedy::Reconnect);
     }
     if stall.awaits_disk {
@@ -374,8 +375,7 @@ impl Agent {
             return false;
         }
         if cx.is_elected() {
-            let has_lease = self.has_lease(cx) || !cx.rules.require_lease_to_write();
-            return has_lease && seen.is_usable() && !self.has_other_system_id(cx);
+            return self.has_lease(cx) && seen.is_usable() && !self.has_other_system_id(cx);
         }
         cx.control.keeps_data(cx.me) && cx.epoch().0 > 0 && !self.is_of_other_cluster(cx)
     }

@@ -197,5 +197,6 @@ pub(super) fn upstream(node: NodeId, cx: &Context) -> Option<Upstream> {
     let uses_old_epoch = !cx.rules.attach_under_current_epoch() && cx.epoch() > Epoch(1);
     let epoch = if uses_old_epoch { Epoch(cx.epoch().0 - 1) } else { cx.epoch() };
     let address = cx.control.members.get(&node)?.postgres.clone();
-    Some(Upstream { node, address, epoch, is_forwarded: false })
+    let timeout = cx.timing().replication_timeout();
+    Some(Upstream { node, address, epoch, is_forwarded: false, timeout })
 }

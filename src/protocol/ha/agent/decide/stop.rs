@@ -14,7 +14,7 @@ use crate::ha::context::Context;
 /// Why the node is stopping PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum StopReason {
-    /// The server must no longer accept writes.
+    /// The server is no longer the primary, or has had no lease for too long.
     Fenced(FenceReason),
     /// The server is hung or is making no progress.
     Overdue(Overdue),
@@ -101,8 +101,10 @@ impl Agent {
             cx.log(format!("shutting down PostgreSQL: {why}"));
             cx.review_agent_at(cx.now + Duration::from_millis(cx.timing().stop_ms));
         } else {
-            let verb = if matches!(why, StopReason::Fenced(_)) { "fencing" } else { "killing" };
-            cx.warn(format!("{verb} PostgreSQL: {why}"));
+            cx.warn(format!("killing PostgreSQL: {why}"));
+            if matches!(why, StopReason::Fenced(_)) && self.postgres.serves_clients() {
+                self.outlived_epoch = self.newest_epoch();
+            }
             self.directory.shutdown_interrupted |= self.postgres.is(Process::Stopping)
                 || self.operation() == Some(&Operation::Stop(StopMode::Fast));
             if matches!(self.operation(), Some(Operation::Initdb(_)))

@@ -293,7 +293,7 @@ impl Coordinator {
         let (electing_since, version) = self.electing_since.unzip();
         // A primary that was deposed for not responding is considered dead until it reports again.
         let is_given_up = |node: NodeId| {
-            control.elected.end_reason == Some(EndReason::Silent)
+            matches!(control.elected.end_reason, Some(EndReason::Silent | EndReason::Refused))
                 && control.elected.last_primary == Some(node)
                 && self.last_reports.get(&node).map(|last| last.at) <= electing_since
         };
@@ -350,11 +350,12 @@ impl LostEpoch {
         let would_fail_again = match control.elected.end_reason.as_ref()? {
             EndReason::CannotServe { .. } => true,
             // I13: a member behind a lossy link would otherwise keep winning with its extra WAL.
-            EndReason::Silent | EndReason::CannotRenew if is_repeated => true,
+            EndReason::Silent | EndReason::Refused | EndReason::CannotRenew if is_repeated => true,
             EndReason::NotPromoted | EndReason::CannotRenew | EndReason::PostgresFailed(_) => {
                 control.current_timeline().is_none()
             }
             EndReason::Silent
+            | EndReason::Refused
             | EndReason::PostgresStopped
             | EndReason::MajorityLost
             | EndReason::Operator => return None,

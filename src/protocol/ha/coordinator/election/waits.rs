@@ -110,7 +110,7 @@ impl Election<'_> {
         let Some(last) = control.elected.last_primary.filter(is_away) else { return Ok(()) };
         let others = || self.alive.reporting_standbys().filter(|report| report.node != last);
         let are_unfit = others().next().is_some() && others().all(|it| it.unfitness().is_some());
-        let limit = Duration::from_millis(control.settings.timing.unresponsive_ms);
+        let limit = control.settings.timing.unresponsive();
         let may_wait = control.switchover.is_none()
             && self.now.since(self.electing_since) <= limit
             && self.rules.await_primary_before_unfit_standby();
