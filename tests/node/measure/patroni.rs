@@ -143,6 +143,9 @@ pub(super) fn start_cluster(
     let primary = await_health(&cluster);
     cluster.psql(primary, "create role app login password 'app'");
     cluster.psql(primary, "create database app owner app");
+    within(LIMIT, "the standbys have the database", || {
+        cluster.try_psql_at(&cluster.direct_app_url(), "select 1").is_ok()
+    });
     Some((cluster, etcd_members))
 }
 
