@@ -11,6 +11,7 @@ mod cluster;
 mod commit_fence;
 mod damage;
 mod event_log;
+mod fenced_sessions;
 mod frozen_server;
 mod lifecycle;
 mod logging;
