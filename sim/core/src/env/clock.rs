@@ -173,6 +173,12 @@ impl HostClock {
         Moment::from_origin(lock(&self.0).shown_at(true_now()))
     }
 
+    /// How many microseconds the clock gains per second of true time.
+    #[must_use]
+    pub fn rate_ppm(&self) -> i64 {
+        lock(&self.0).rate_ppm
+    }
+
     /// From now on the clock gains `ppm` microseconds per second of true time.
     pub fn set_rate_ppm(&self, ppm: i64) {
         self.update(|state| state.rate_ppm = ppm.clamp(-900_000, 900_000));

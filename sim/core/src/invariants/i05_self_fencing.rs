@@ -39,6 +39,18 @@ impl SelfFencing {
         *known = until.max(*known);
     }
 
+    /// The clock of `node` has changed its rate, so the rest of its lease takes longer or shorter.
+    pub(super) fn rate_changed(&mut self, at: Duration, node: NodeId, old_ppm: i64, new_ppm: i64) {
+        let rate = |ppm: i64| u128::from((1_000_000 + ppm).unsigned_abs());
+        for ((holder, _), until) in &mut self.until {
+            if *holder == node && *until > at {
+                let left = until.saturating_sub(at).as_nanos();
+                *until =
+                    at + Duration::from_nanos_u128((left * rate(old_ppm)).div_ceil(rate(new_ppm)));
+            }
+        }
+    }
+
     /// When the lease of `node` for `epoch` ends; `None` if it never had one.
     pub(super) fn until(&self, node: NodeId, epoch: Epoch) -> Option<Duration> {
         self.until.get(&(node, epoch)).copied()

@@ -124,6 +124,12 @@ impl Oracle {
         self.lock().self_fencing.lease(node, epoch, until_true);
     }
 
+    /// The clock of `node` has changed its rate.
+    pub fn rate_changed(&self, node: NodeId, old_ppm: i64, new_ppm: i64) {
+        let at = (self.true_time)();
+        self.lock().self_fencing.rate_changed(at, node, old_ppm, new_ppm);
+    }
+
     /// The Raft leader has received a report with the WAL position that the primary of `epoch` had
     /// at `at`.
     pub fn position_reported(&self, at: Duration, node: NodeId, epoch: Epoch) {

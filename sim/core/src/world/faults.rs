@@ -32,6 +32,14 @@ pub(super) struct HostSnapshot {
 }
 
 impl World {
+    /// A lease is measured on its holder's clock, so the oracle has to know.
+    fn change_rate(&self, member: &MemberHost, ppm: i64) {
+        let clock = member.host.clock();
+        let old_ppm = clock.rate_ppm();
+        clock.set_rate_ppm(ppm);
+        self.oracle.rate_changed(member.config.node, old_ppm, clock.rate_ppm());
+    }
+
     fn with_member(&self, node: NodeId, act: impl FnOnce(&MemberHost)) {
         if let Some(member) = self.member(node) {
             act(&member);
@@ -103,7 +111,7 @@ impl World {
             }
         }
         host.disk().heal();
-        host.clock().set_rate_ppm(0);
+        self.change_rate(member, 0);
         member.server.heal();
         if self.plan.finalizes_release() {
             // What the error of a program that is too old asks for.
@@ -349,7 +357,7 @@ impl FaultInjector for World {
     }
 
     fn set_clock_rate(&self, node: NodeId, ppm: i64) {
-        self.with_member(node, |member| member.host.clock().set_rate_ppm(ppm));
+        self.with_member(node, |member| self.change_rate(member, ppm));
         let mut rates = lock(&self.rates);
         rates.insert(node, ppm);
         let fastest = rates.values().copied().max().unwrap_or_default().max(0);
