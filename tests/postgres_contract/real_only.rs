@@ -13,7 +13,7 @@ use pg_replica_protocol::postgres::{
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
-use super::cluster::{DETACHED, TestCluster, WriteResult, as_primary, sync};
+use super::cluster::{DETACHED, SHORT_TIME, TestCluster, WriteResult, as_primary, sync};
 use super::real::{RealCluster, run};
 
 /// The error must not be permanent: the node would replace the directory by a base backup, which

@@ -31,18 +31,16 @@ pub(super) struct HeartbeatWindow {
 impl HeartbeatWindows {
     /// Returns `None` if the request is not a heartbeat.
     pub(super) fn of(&self, request: &Request) -> Option<Arc<HeartbeatWindow>> {
-        match request {
-            Request::Stamped(_, request) => self.of(request),
-            Request::Heartbeat { report, promise, .. } => {
-                let mut windows = self.0.lock();
-                let window = windows.entry((report.node, *promise)).or_insert_with(|| {
-                    let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-                    Arc::new(HeartbeatWindow { in_flight, heartbeats: AtomicU64::new(0) })
-                });
-                Some(window.clone())
-            }
-            _ => None,
+        if let Request::Stamped(_, request) = request {
+            return self.of(request);
         }
+        let Request::Heartbeat { report, promise, .. } = request else { return None };
+        let mut windows = self.0.lock();
+        let window = windows.entry((report.node, *promise)).or_insert_with(|| {
+            let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+            Arc::new(HeartbeatWindow { in_flight, heartbeats: AtomicU64::new(0) })
+        });
+        Some(window.clone())
     }
 }
 
