@@ -137,8 +137,8 @@ impl Agent {
         let is_starting = matches!(self.operation(), Some(Operation::Start(_)));
         self.continuity.update(&observation, is_starting, cx.now);
         self.postgres.update(observation, requested, cx.now);
-        // Without a lease, a running server cannot serve clients, because the commit fence rejects
-        // their commits.
+        // Without a lease, a running server cannot serve clients, because the commit fence makes
+        // them wait.
         if self.postgres.serves_clients()
             && self.has_lease(cx)
             && let RoleState::Primary(primary) = &mut self.state
