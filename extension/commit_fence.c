@@ -22,17 +22,20 @@
 
 #include "access/xact.h"
 #include "access/xlog.h"
+#if PG_VERSION_NUM >= 150000
+#include "access/xlogrecovery.h"
+#endif
 #include "client_hooks.h"
 #include "commit_fence.h"
 #include "confirmation.h"
 #include "executor/executor.h"
 #include "lease.h"
 #include "miscadmin.h"
+#include "port_activity.h"
 #include "sessions.h"
 #include "storage/ipc.h"
 #include "storage/pmsignal.h"
 #include "tcop/utility.h"
-#include "utils/backend_status.h"
 #include "utils/guc.h"
 #include "utils/snapmgr.h"
 #include "utils/wait_event.h"
@@ -246,6 +249,33 @@ note_commit_end(XLogRecPtr end)
 		continue;
 }
 
+XLogRecPtr
+last_commit_lsn(XLogRecPtr flushed)
+{
+	static bool is_first_call = true;
+
+	/* Clients can read whatever the server had when it was promoted, or when it was started as a primary. */
+	if (is_first_call)
+	{
+		XLogRecPtr	replayed = GetXLogReplayRecPtr(NULL);
+
+		note_commit_end(replayed != InvalidXLogRecPtr ? replayed : flushed);
+		is_first_call = false;
+	}
+	note_commit_end(readable_unconfirmed_end());
+	return pg_atomic_read_u64(&commit_facts->last_end);
+}
+
+/*
+ * Whether a failover has to keep this process's commit. The nodes and autovacuum simply repeat their work. A session
+ * that does not wait for the standbys, although the cluster requires it, has given up that guarantee.
+ */
+static bool
+must_be_kept(bool is_unconfirmed)
+{
+	return !is_internal_session && MyBackendType != B_AUTOVAC_WORKER && !is_unconfirmed && !skips_standbys();
+}
+
 /*
  * Starts checking outgoing messages after a commit whose WAL ends at `end`. The results of earlier
  * commits in the same query or procedure may still be unsent.
@@ -255,14 +285,17 @@ check_result(XLogRecPtr end, bool is_commit)
 {
 	bool		is_unconfirmed = is_missing_confirmation(end, is_commit);
 
+	if (must_be_kept(is_unconfirmed))
+	{
+		/* This precedes the check of the lease, so the observer cannot miss an acknowledged commit. */
+		note_commit_end(end);
+		/* A commit over a Unix socket does not show that the port is reachable. */
+		if (MyProcPort != NULL && MyProcPort->raddr.addr.ss_family != AF_UNIX)
+			pg_atomic_fetch_add_u64(&commit_facts->count, 1);
+	}
 	/* Background processes have no client. */
 	if (MyProcPort == NULL)
 		return;
-	/* A commit over a Unix socket does not show that the port is reachable. */
-	if (!is_internal_session && MyBEEntry->st_clientaddr.addr.ss_family != AF_UNIX && !is_unconfirmed)
-		pg_atomic_fetch_add_u64(&commit_facts->count, 1);
-	/* This precedes the check of the lease, so the observer cannot miss an acknowledged commit. */
-	note_commit_end(end);
 	if (usual_methods == NULL)
 	{
 		usual_methods = PqCommMethods;
@@ -391,6 +424,7 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 static const char *
 show_state(void)
 {
+	note_port_activity();
 	return RecoveryInProgress() ? "standby" : has_lease() ? "primary" : "fenced";
 }
 

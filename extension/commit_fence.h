@@ -2,6 +2,7 @@
 #ifndef PG_REPLICA_COMMIT_FENCE_H
 #define PG_REPLICA_COMMIT_FENCE_H
 
+#include "access/xlogdefs.h"
 #include "port/atomics.h"
 
 /* GUC variable for pg_replica.commit_fence. */
@@ -12,11 +13,14 @@ typedef struct
 {
 	/* The number of commits by clients on TCP connections. */
 	pg_atomic_uint64 count;
-	/* The end of the last commit record that may have been acknowledged to any session. */
+	/* See last_commit_lsn(). */
 	pg_atomic_uint64 last_end;
 } CommitFacts;
 
 extern CommitFacts *commit_facts __attribute__((visibility("hidden")));
+
+/* The end of the last commit that a successor must have (invariant I14). Only for the observer. */
+extern XLogRecPtr last_commit_lsn(XLogRecPtr flushed);
 
 /* Waits for as long as this server is a primary without a lease. Raises an error if interrupted. */
 extern void await_lease(void);

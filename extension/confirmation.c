@@ -200,6 +200,21 @@ is_missing_confirmation(XLogRecPtr end, bool is_commit)
 	return lacks;
 }
 
+bool
+skips_standbys(void)
+{
+	return pg_atomic_read_u64(&lease->needs_standbys) != 0 && synchronous_commit < SYNCHRONOUS_COMMIT_REMOTE_WRITE;
+}
+
+XLogRecPtr
+readable_unconfirmed_end(void)
+{
+	XLogRecPtr	end = pg_atomic_read_u64(unconfirmed_end);
+	bool		readers_wait = pg_atomic_read_u64(&lease->needs_standbys) != 0 || are_standbys_defined();
+
+	return !readers_wait || is_confirmed(end, SYNC_REP_WAIT_FLUSH) ? end : InvalidXLogRecPtr;
+}
+
 void
 await_visible_commits(void)
 {

@@ -21,4 +21,10 @@ extern void await_visible_commits(void);
 
 extern void install_confirmation(void);
 
+/* Whether this session has lowered synchronous_commit, although the cluster requires standbys. */
+extern bool skips_standbys(void);
+
+/* The end of the last interrupted commit if clients can read it, and otherwise zero. */
+extern XLogRecPtr readable_unconfirmed_end(void);
+
 #endif

@@ -9,6 +9,8 @@
 #include "port/atomics.h"
 #include "storage/s_lock.h"
 
+#define MEMBER_HOSTS_MAX 64
+
 /* Layout of the start of the lease file, as written by src/host/postgres/process/lease_file.rs. */
 typedef struct
 {
@@ -20,6 +22,10 @@ typedef struct
 	pg_atomic_uint64 needs_standbys;
 	/* Until then, no other member can have been elected, so a login waits for the lease. */
 	pg_atomic_uint64 logins_wait_until;
+	/* 1 once the primary has begun to step down. No node extends the lease after that, not even a restarted one. */
+	pg_atomic_uint64 is_revoked;
+	/* The members' IP addresses in their IPv6 form, followed by zeros. */
+	uint8		member_hosts[MEMBER_HOSTS_MAX][16];
 } Lease;
 
 /* The mapped file; NULL if no node manages this server. */

@@ -21,6 +21,7 @@
 #include "access/xlogrecovery.h"
 #endif
 #include "miscadmin.h"
+#include "port_activity.h"
 #include "postmaster/bgworker_internals.h"
 #include "postmaster/interrupt.h"
 #include "sessions.h"
@@ -154,8 +155,9 @@ answer_request(StringInfo reply)
 	if (recv(node, &request, 1, MSG_DONTWAIT) != 1)
 		return false;
 	reload_if_requested();
-	/* The node asks several times a second, so this needs no timer of its own. */
+	/* The node asks several times a second, so these need no timer of their own. */
 	terminate_stalled_walsenders();
+	probe_clients_if_silent();
 	resetStringInfo(reply);
 	run_request(request, reply);
 	appendStringInfoChar(reply, '\n');

@@ -8,7 +8,7 @@
  *
  * - The synchronous standbys are read before the LSNs. If the setting changes in between, the flush LSN still covers every
  *   commit that was acknowledged under an earlier setting.
- * - The lease is read before the LSN of the last commit. If there was none, no later commit has been acknowledged.
+ * - The lease is read before the LSN of the last commit. If it was revoked, no later commit is acknowledged.
  * - The states of the WAL receiver and the startup process are read before their positions. If both were idle,
  *   the LSNs are final.
  */
@@ -22,6 +22,7 @@
 #include "confirmation.h"
 #include "lease.h"
 #include "miscadmin.h"
+#include "port_activity.h"
 #include "replication/slot.h"
 #include "replication/walreceiver.h"
 #include "replication/walsender_private.h"
@@ -121,8 +122,7 @@ waits_for_wal_disk(void)
 static void
 add_primary(StringInfo json)
 {
-	bool		is_fenced = !has_lease();
-	uint64		no_commit = 0;
+	bool		is_revoked = pg_atomic_read_u64(&lease->is_revoked) != 0 && !has_lease();
 #if PG_VERSION_NUM >= 150000
 	TimeLineID	timeline;
 	XLogRecPtr	flushed = GetFlushRecPtr(&timeline);
@@ -134,9 +134,9 @@ add_primary(StringInfo json)
 	add_raw(json, "primary", "{");
 	add_number(json, "timeline", timeline);
 	add_number(json, "flush_lsn", flushed);
-	/* Until the first commit, the WAL that the server started with stands in for earlier commits. */
-	(void) pg_atomic_compare_exchange_u64(&commit_facts->last_end, &no_commit, flushed);
-	add_if_valid(json, "final_commit_lsn", is_fenced ? pg_atomic_read_u64(&commit_facts->last_end) : 0);
+	add_bool(json, "has_stopped_commits", is_revoked);
+	pg_memory_barrier();
+	add_number(json, "last_commit_lsn", last_commit_lsn(flushed));
 	add_number(json, "client_commits", pg_atomic_read_u64(&commit_facts->count));
 	add_bool(json, "waits_for_wal_disk", flushed != GetXLogInsertRecPtr() && waits_for_wal_disk());
 	appendStringInfoChar(json, '}');
@@ -240,6 +240,7 @@ add_walsenders(StringInfo json)
 
 		copy_walsender_name(walsender.pid, name);
 		add_raw(json, NULL, "{");
+		add_number(json, "pid", walsender.pid);
 		add_text(json, "name", name);
 		add_bool(json, "is_streaming", walsender.state == WALSNDSTATE_CATCHUP || walsender.state == WALSNDSTATE_STREAMING);
 		add_bool(json, "sends_backup", walsender.state == WALSNDSTATE_BACKUP);
@@ -302,6 +303,8 @@ append_server_state(StringInfo json)
 	add_setting(json, "sync_names", "synchronous_standby_names");
 	add_setting(json, "sync_epoch", "pg_replica.sync_epoch");
 	add_bool(json, "commits_wait", are_standbys_defined());
+	add_number(json, "port_silent_ms", port_silent_ms());
+	add_bool(json, "has_remote_clients", has_remote_clients());
 	add_role(json);
 	add_walsenders(json);
 	add_slots(json);

@@ -14,6 +14,7 @@
 #include "access/xact.h"
 #include "client_hooks.h"
 #include "miscadmin.h"
+#include "port_activity.h"
 #include "postmaster/postmaster.h"
 #include "replication/walsender.h"
 #include "replication/walsender_private.h"
@@ -41,6 +42,9 @@ typedef struct Session
 	/* The last process that authenticated in this PGPROC. If another one owns it now, that one is still logging in. */
 	int			pid;
 	bool		is_internal;
+	bool		is_remote_client;
+	/* Whether that client has not answered the last keepalive probe (see port_activity.c). */
+	bool		awaits_answer;
 	/* A process whose login must be refused when its authentication ends. */
 	int			refused_pid;
 	NameData	application_name;
@@ -95,7 +99,10 @@ on_authentication(struct Port *port, int status)
 		strcmp(port->user_name, "replica_streamer") == 0;
 	if (is_internal_session && am_walsender)
 		limit_retransmission_backoff(port);
+	begin_port_activity(port);
 	my_session()->is_internal = is_internal_session;
+	my_session()->is_remote_client = is_remote_client;
+	my_session()->awaits_answer = false;
 	NameStr(my_session()->application_name)[0] = '\0';
 	pg_write_barrier();
 	my_session()->pid = MyProcPid;
@@ -168,6 +175,58 @@ client_of(int index)
 	int			pid = authenticated_owner_of(index);
 
 	return sessions[index].is_internal ? 0 : pid;
+}
+
+/* Returns the process if it serves a client outside the members' hosts, and otherwise zero. */
+static int
+remote_client_of(int index)
+{
+	int			pid = authenticated_owner_of(index);
+
+	return sessions[index].is_remote_client ? pid : 0;
+}
+
+bool
+has_remote_clients(void)
+{
+	for (int i = 0; i < MaxConnections; i++)
+	{
+		if (remote_client_of(i) != 0)
+			return true;
+	}
+	return false;
+}
+
+void
+set_awaits_answer(bool awaits_answer)
+{
+	if (MyProc != NULL)
+		my_session()->awaits_answer = awaits_answer;
+}
+
+/* Signals the sessions that await an answer, and the next `count` of the other remote clients' sessions. */
+void
+signal_remote_clients(int signal, int count)
+{
+	static int	next;
+	int			first = next;
+
+	for (int step = 0; step < MaxConnections; step++)
+	{
+		int			index = (first + step) % MaxConnections;
+		int			pid = remote_client_of(index);
+
+		if (pid == 0)
+			continue;
+		if (!sessions[index].awaits_answer)
+		{
+			if (count == 0)
+				continue;
+			count--;
+			next = index + 1;
+		}
+		(void) kill(pid, signal);
+	}
 }
 
 static bool
@@ -291,6 +350,7 @@ install_session_hooks(void)
 	sessions = mmap(NULL, MAX_BACKENDS * sizeof(*sessions), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
 	if (sessions == MAP_FAILED)
 		ereport(FATAL, (errmsg("could not map shared memory for pg_replica: %m")));
+	install_port_activity();
 	usual_name_check = name->check_hook;
 	name->check_hook = check_name;
 	usual_name_assignment = name->assign_hook;

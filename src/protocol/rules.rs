@@ -277,19 +277,28 @@ rules! {
     remove_half_copied_wal: ReadHalfCopiedWal,
     /// A primary that is running but cannot serve clients is replaced.
     replace_primary_that_cannot_serve: KeepPrimaryThatCannotServe,
-    /// An async primary that only the other members cannot reach is not replaced.
+    /// A primary whose clients are committing stays, even if no other member can reach it.
     keep_primary_that_clients_reach: IgnoreClientCommits,
-    /// An unreachable primary is replaced even if the only member that could log in to its
-    /// successor is waiting for a rewind.
-    replace_primary_that_strands_a_member: WaitForStrandedMember,
-    /// I14: an async primary that has to be replaced first hands over the rest of its WAL.
+    /// A primary that is evidently cut off is replaced without waiting for `unresponsive_ms`.
+    act_on_evident_cut: WaitDespiteEvidence,
+    /// I14: a running primary is replaced only by a standby that has or can get its last commit.
+    replace_only_with_last_commit: ReplaceWithoutLastCommit,
+    /// I14: a primary that has to be replaced first hands over the rest of its commits.
     hand_over_remaining_wal: AbandonRemainingWal,
+    /// A single copy is recorded only if it lets clients commit.
+    record_single_copy_only_for_clients: RecordUselessSingleCopy,
+    /// A single copy that has restarted does not wait for the standby that it was doing without.
+    await_no_standby_of_single_copy: AwaitDeadStandby,
+    /// A member that cannot reach the source of its rewind keeps its server running.
+    keep_running_until_rewind: WaitForStrandedMember,
+    /// The end of a stream through the primary's node is not a second failure signal.
+    discount_forwarded_stream: CountForwardedStream,
     /// A standby that cannot reach its upstream's PostgreSQL port streams through the node.
     forward_replication: StreamOnlyDirectly,
     /// A failure on a full or failing disk does not count against the data directory.
     check_disk_after_failure: BlameDirectoryForFullDisk,
-    /// A restarted async primary takes part in the election even if no standby can log in to it.
-    reelect_restarted_async_primary: PassOverRestartedPrimary,
+    /// In async mode, the member with the most WAL is elected even if no other can log in to it.
+    prefer_commits_to_reachability: PassOverUnreachableStandby,
     /// A primary that is out of disk space switches over to a standby that has free space.
     switch_over_from_full_disk: StayOnFullDisk,
     /// R10: a lease and an open port are not sufficient evidence that clients can write.

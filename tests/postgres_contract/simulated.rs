@@ -63,6 +63,7 @@ pub(crate) fn run_with<T>(
                 registry: registry.clone(),
                 commit_fence,
                 size: 1,
+                has_outliers: true,
                 rules,
             }))
         };

@@ -50,9 +50,12 @@ pub(super) fn latest_ends(
         let end = match (freeze, proof) {
             (Some(freeze), _) => freeze.since + lease,
             (None, FencingProof::StandbysDetached) => *next + lease,
-            (None, FencingProof::LeaseExpired | FencingProof::PrimaryStopped) => {
-                *next + answer_delay
-            }
+            (
+                None,
+                FencingProof::LeaseExpired
+                | FencingProof::PrimaryStopped
+                | FencingProof::HandedOver,
+            ) => *next + answer_delay,
         };
         ends.insert(*epoch, end);
     }

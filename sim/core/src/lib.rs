@@ -1,5 +1,5 @@
 //! The deterministic simulator. It runs the production `pg_replica` code in a simulated world,
-//! injects faults, and checks the invariants I1 to I14.
+//! injects faults, and checks the invariants I1 to I15.
 //!
 //! Suggested reading order:
 //!

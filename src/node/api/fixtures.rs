@@ -205,6 +205,8 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         is_replay_stalled: false,
         unrecorded_outage: None,
         idle_ms: 0,
+        last_commit_lsn: None,
+        port: Default::default(),
         stepped_down: None,
         receive_speed: None,
         replay_speed: None,

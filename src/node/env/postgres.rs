@@ -275,8 +275,9 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         logins_wait_until: Moment,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Makes the commit fence hold back commits for the rest of `epoch`, whatever leases follow.
-    /// This never waits for the server or a disk. See [`Observation::final_commit_lsn`].
+    /// Makes the commit fence hold back commits for the rest of `epoch`, whatever leases follow,
+    /// and even if the node restarts. This never waits for the server or a disk. See
+    /// [`Observation::has_stopped_commits`].
     fn stop_commits(&self, epoch: Epoch);
 
     /// Appends any missing history entries to the event log in the database. This works only on a

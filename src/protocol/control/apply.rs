@@ -301,7 +301,8 @@ impl ControlState {
         let switchover = self.switchover.as_ref().filter(|it| it.kind == SwitchoverKind::Planned);
         let former = switchover.filter(|it| it.from == election.after).and_then(|it| it.former);
         let end = self.elected.shut_down_at.or(former.and_then(end_of));
-        let has_all = end.is_some_and(|end| Some(end) <= end_of(election.primary));
+        let has_all = end.is_some_and(|end| Some(end) <= end_of(election.primary))
+            || *election.proof == FencingProof::HandedOver;
         self.has_had_primary() && !self.sync.is_lossless() && !has_all
     }
 

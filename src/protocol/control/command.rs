@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
 use crate::diagnostic::Diagnostic;
-use crate::ids::{CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
+use crate::ids::{CommandId, Epoch, Lsn, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
 use super::access::{Author, Grant};
@@ -58,8 +58,9 @@ pub enum EndReason {
         why: String,
         /// Number of consecutive epochs that have ended this way, including this one.
         in_a_row: u32,
-        /// I14: the end of the primary's last commit, if it has handed over.
-        wal_end: Option<WalPosition>,
+        /// I14: the end of the primary's last commit, after which it has stopped committing. This
+        /// is `None` if a broken disk is holding back WAL, which is then abandoned.
+        last_commit_lsn: Option<Lsn>,
     },
     /// An operator has declared a majority of the members lost.
     #[display("a majority of the members was lost")]
@@ -87,6 +88,10 @@ pub enum FencingProof {
     /// The former primary's node has reported that PostgreSQL is no longer running as a primary.
     #[display("the former primary has stopped")]
     PrimaryStopped,
+    /// I14: the former primary has stopped committing, and the new one has its last commit. This
+    /// proof does not depend on clocks, and needs no other member's report.
+    #[display("the former primary has stopped committing, and handed over its last commit")]
+    HandedOver,
 }
 
 /// An operator request that applies to one member's PostgreSQL server.

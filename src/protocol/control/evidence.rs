@@ -12,6 +12,9 @@
 //! While the primary holds the only copy of its commits, only its own report can settle the two
 //! questions.
 //!
+//! A primary that steps down gracefully settles both questions itself, in every mode. It stops
+//! committing and names its last commit, so any member that has that commit can be elected (I14).
+//!
 //! [`missing_evidence`] is evaluated twice: by the Raft leader before it proposes an election
 //! (`ha::coordinator::election`), and by every member that applies the election (`apply`). The
 //! second check catches changes to the control state that were committed in between.
@@ -19,11 +22,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::ids::{Epoch, NodeId, WalPosition};
+use crate::ids::{Epoch, Lsn, NodeId, WalPosition};
 use crate::postgres::SyncStandbys;
 use crate::rules::Rules;
 
-use super::command::{FencingProof, list};
+use super::command::{EndReason, FencingProof, list};
 use super::state::ControlState;
 use super::sync_configs::SyncConfig;
 
@@ -126,6 +129,10 @@ pub fn missing_evidence(
     rules: Rules,
 ) -> Option<MissingEvidence> {
     let evidence = Evidence::new(control, chosen, reports, None, rules);
+    if *proof == FencingProof::HandedOver {
+        return (!control.is_handed_over_to(evidence.chosen))
+            .then_some(MissingEvidence::LeaseOrStop);
+    }
     for config in &control.sync.configs {
         // Unless its lease has expired or its server has stopped, the former primary is fenced only
         // when enough of its standbys have detached.
@@ -274,6 +281,35 @@ impl<'a> Evidence<'a> {
 }
 
 impl ControlState {
+    /// I14: whether a member whose WAL ends at `end` has the cluster's WAL up to `lsn`.
+    ///
+    /// Suppose that timeline 2 branched off timeline 1 at 0/500. A former primary that continued
+    /// on timeline 1 up to 0/900 has the cluster's WAL only up to 0/500.
+    #[must_use]
+    pub fn has_wal_up_to(&self, end: WalPosition, lsn: Lsn) -> bool {
+        let history = &self.timeline_history;
+        let mut later = history.iter().filter(|origin| origin.epoch > end.epoch);
+        history.iter().any(|origin| (origin.epoch, origin.timeline) == (end.epoch, end.timeline))
+            && later.all(|origin| origin.start_lsn >= lsn)
+            && end.flush_lsn >= lsn
+    }
+
+    /// I14: the end of the former primary's last commit, if it has stepped down gracefully.
+    #[must_use]
+    pub fn handed_over_lsn(&self) -> Option<Lsn> {
+        let Some(EndReason::CannotServe { last_commit_lsn, .. }) = &self.elected.end_reason else {
+            return None;
+        };
+        // The LSN means nothing unless the history includes that primary's timeline.
+        self.current_timeline().and(*last_commit_lsn)
+    }
+
+    /// Whether a member whose WAL ends at `end` has that commit.
+    #[must_use]
+    pub fn is_handed_over_to(&self, end: WalPosition) -> bool {
+        self.handed_over_lsn().is_some_and(|lsn| self.has_wal_up_to(end, lsn))
+    }
+
     /// Whether this member could be elected if it were not tagged `no_failover`.
     #[must_use]
     pub fn is_ineligible(&self, node: NodeId) -> bool {

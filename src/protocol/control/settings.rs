@@ -63,6 +63,11 @@ const DURATION_MAX_MS: u64 = 3_600_000;
 const FAILOVER_TIMEOUT_MIN_MS: u64 = 200;
 /// The time that a member gets to make itself heard after a disturbance has ended.
 const RECONNECT_ALLOWANCE: Duration = Duration::from_millis(200);
+/// The lowest value of [`Timing::stall_limit`]. It allows a standby to restart, so that routine
+/// maintenance does not remove the standby from the synchronous set and then add it back.
+const STALL_LIMIT_MIN: Duration = Duration::from_secs(3);
+/// How long replication may take to resume after a disturbance has ended.
+const RESUME_TIME: Duration = Duration::from_secs(2);
 /// Lower limit for [`Timing::replication_timeout`]. A standby reports once a second, and the rest
 /// allows for packet loss.
 const REPLICATION_TIMEOUT_MIN: Duration = Duration::from_millis(2_500);
@@ -207,6 +212,13 @@ impl Timing {
     #[must_use]
     pub fn replication_timeout(&self) -> Duration {
         self.suspect().max(REPLICATION_TIMEOUT_MIN)
+    }
+
+    /// How long commits or replication may stall because of a disturbance that has to be ridden
+    /// out. TCP's backoff makes the stall last longer than the disturbance.
+    #[must_use]
+    pub fn stall_limit(&self) -> Duration {
+        STALL_LIMIT_MIN.max(self.suspect() + RESUME_TIME)
     }
 
     /// How long a running primary may fail its checks, or be without a lease. This is

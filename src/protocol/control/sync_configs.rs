@@ -94,6 +94,12 @@ impl SyncConfigs {
         })
     }
 
+    /// The member that holds the only copy, if no standby has been needed for a commit since.
+    #[must_use]
+    pub fn settled_single_copy(&self) -> Option<NodeId> {
+        if self.is_joint() { None } else { self.single_copy() }
+    }
+
     /// Whether an automatic failover keeps every acknowledged commit. This is `false` if any
     /// recorded set is asynchronous.
     #[must_use]

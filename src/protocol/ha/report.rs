@@ -10,10 +10,10 @@ use crate::control::{EndReason, Release, Timing};
 use crate::diagnostic;
 use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::health::{Finding, HealthCode};
-use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
+use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{
-    AttachedStandby, Check, CheckFailure, Details, DiskSpace, Process, Progress, ReplayHold,
-    ServerRole, SyncStandbys, TimelineOrigin,
+    AttachedStandby, Check, CheckFailure, Details, DiskSpace, PortActivity, Process, Progress,
+    ReplayHold, ServerRole, SyncStandbys, TimelineOrigin,
 };
 
 /// Number of consecutive heartbeats that may be lost before a member is considered dead.
@@ -160,8 +160,8 @@ pub struct Report {
     pub waits_for_wal_disk: bool,
     /// Names of the user-created replication slots on this member.
     pub user_slots: BTreeSet<String>,
-    /// The checks that are currently failing. A member runs checks only while its PostgreSQL server
-    /// is up.
+    /// The checks that are currently failing. A member checks its own server and disks only while
+    /// PostgreSQL is up.
     pub failed_checks: Vec<FailedCheck>,
     /// The latest WAL position that the primary sent to this member while no Raft leader was
     /// responding. The next leader needs it to bound data loss (I4).
@@ -190,6 +190,10 @@ pub struct Report {
     pub unrecorded_outage: Option<(u64, u64)>,
     /// Time since a client last committed through the PostgreSQL port, or since the node started.
     pub idle_ms: u64,
+    /// I14: the end of the last commit that a client of this primary may know of.
+    pub last_commit_lsn: Option<Lsn>,
+    /// What PostgreSQL has heard from other hosts.
+    pub port: PortActivity,
     /// Set once this primary has finished a graceful step-down, and is waiting for its epoch to
     /// end. Unlike a proposal, a report reaches the Raft leader even if their own link is broken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -249,6 +253,13 @@ impl Report {
     /// Failed checks of the local server and disks, excluding logins to other members.
     pub fn own_failures(&self) -> impl Iterator<Item = &FailedCheck> {
         self.failed_checks.iter().filter(|failed| !matches!(failed.check, Check::Login(..)))
+    }
+
+    /// Whether one of this member's disks hangs or reports I/O errors.
+    #[must_use]
+    pub fn has_dead_disk(&self) -> bool {
+        self.own_failures()
+            .any(|it| it.check == Check::Disk && matches!(it.failure, CheckFailure::Dead(_)))
     }
 
     /// Returns the check failure if a volume is so full that tables cannot grow.

@@ -86,6 +86,10 @@ fn cause<'a>(effect: &Finding, all: &'a [Finding], view: &ClusterView<'_>) -> Op
     all.iter().find(|finding| causes.contains(&finding.code))
 }
 
+fn is_login_to_primary(finding: &Finding, view: &ClusterView<'_>) -> bool {
+    finding.code == Code::LoginFailing && finding.member == view.control.elected.primary
+}
+
 fn failover_may_lose_rows(view: &ClusterView<'_>) -> bool {
     !view.has_sound_primary() && !view.control.sync.is_lossless()
 }
@@ -178,6 +182,12 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
         }
         Code::MemberUnfit => {
             "A switchover to this member will be refused until the problem is fixed."
+        }
+        Code::LoginFailing if all.iter().any(|it| is_login_to_primary(it, view)) => {
+            "Check the firewall, the certificates and PostgreSQL's log. The primary stays while \
+             clients are committing. If other clients cannot reach it, run `pg_replica \
+             switchover`. The last resort is `pg_replica failover --to MEMBER \
+             --accept-data-loss`, which can lose commits."
         }
         Code::LoginFailing => "Check the firewall, the certificates and PostgreSQL's log.",
         Code::ReplayStalled => {

@@ -79,8 +79,10 @@ fn writes_on(primary: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     if let Some(why) = forecaster.why_no_commits(report).or_else(|| view.write_blocker.clone()) {
         return Some(HealthCode::CommitsBlocked.on(primary, why));
     }
-    let why = forecaster.why_unresponsive(primary)?;
-    Some(HealthCode::PrimaryUnresponsive.quoting(primary, why))
+    if let Some(why) = forecaster.why_in_doubt(primary) {
+        return Some(HealthCode::PrimaryUnresponsive.quoting(primary, why));
+    }
+    Some(HealthCode::LoginFailing.quoting(primary, forecaster.why_unresponsive(primary)?))
 }
 
 fn client_limits(primary: &Report) -> impl Iterator<Item = Finding> {

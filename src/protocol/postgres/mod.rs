@@ -5,6 +5,7 @@
 
 mod details;
 mod error;
+mod port_activity;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,6 +22,7 @@ use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, W
 
 pub use details::{ArchiveState, ClientLimit, Details};
 pub use error::PostgresError;
+pub use port_activity::PortActivity;
 
 /// How long `observe` waits for the server before reporting [`Process::Hung`]. For all other
 /// operations, the agent enforces the timeout by stopping the server (`ha::agent::decide::limits`).
@@ -514,8 +516,14 @@ pub struct Observation {
     /// How many transactions the primary's clients have committed through the PostgreSQL port since
     /// the server started. Read-only transactions and the nodes' own sessions are not counted.
     pub client_commits: u64,
-    /// The end of the last acknowledged commit; `None` unless the commit fence is refusing commits.
-    pub final_commit_lsn: Option<Lsn>,
+    /// I14: the end of the last commit that a client of this primary may know of. Before the first
+    /// commit, this is the end of the WAL that the primary started with.
+    pub last_commit_lsn: Option<Lsn>,
+    /// Whether the commit fence holds back commits for the rest of the epoch, so that
+    /// `last_commit_lsn` is final.
+    pub has_stopped_commits: bool,
+    /// What the server has heard from other hosts.
+    pub port: PortActivity,
     /// The names of user-created replication slots. On a standby, these are the copies of the
     /// primary's slots.
     pub user_slots: BTreeSet<String>,
@@ -572,7 +580,9 @@ impl Observation {
             replay_hold: None,
             waits_for_wal_disk: false,
             client_commits: 0,
-            final_commit_lsn: None,
+            last_commit_lsn: None,
+            has_stopped_commits: false,
+            port: PortActivity::default(),
             user_slots: BTreeSet::new(),
             awaits_upstream: false,
             receiver: None,

@@ -231,16 +231,36 @@ impl Cluster {
         switch.apply_faults().expect("nftables accepts the rules");
     }
 
-    /// Makes the firewall of `to` drop the packets from these hosts to its PostgreSQL port. This
-    /// replaces all earlier firewall rules. Needs namespaces.
-    pub fn block_postgres_port(&mut self, from: &[usize], to: usize) {
-        let rule = |from: &usize| FirewallRule {
-            direction: direction([*from, to]),
-            port: Some(Port::Postgres),
-            refuses: false,
-        };
+    /// Drops all packets between two members. Needs namespaces.
+    pub fn cut_link(&mut self, one: usize, other: usize) {
         let switch = &self.namespaces_mut().lab.switch;
-        switch.faults.lock().firewall = from.iter().map(rule).collect();
+        for ends in [[one, other], [other, one]] {
+            switch.faults.lock().blocks.insert((direction(ends), None), 1);
+        }
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
+    /// Drops the packets from a host to the clients, but not those in the other direction. Needs
+    /// namespaces.
+    pub fn drop_packets_to_clients(&mut self, host: usize) {
+        let direction = (lab::host_address(NodeId(host as u64)), lab::OPERATOR_ADDRESS);
+        let switch = &self.namespaces_mut().lab.switch;
+        switch.faults.lock().blocks.insert((direction, None), 1);
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
+    /// Makes the firewalls of the hosts in `to` drop the connections from the hosts in `from`,
+    /// which may include [`CLIENTS`]. A `port` of `None` means all ports. Needs namespaces.
+    pub fn block(&mut self, from: &[usize], to: &[usize], port: Option<Port>) {
+        let address = |host: usize| match host {
+            CLIENTS => lab::OPERATOR_ADDRESS,
+            member => lab::host_address(NodeId(member as u64)),
+        };
+        let rules = iproduct!(from, to).filter(|(from, to)| from != to).map(|(from, to)| {
+            FirewallRule { direction: (address(*from), address(*to)), port, refuses: false }
+        });
+        let switch = &self.namespaces_mut().lab.switch;
+        switch.faults.lock().firewall.extend(rules);
         switch.apply_faults().expect("nftables accepts the rules");
     }
 

@@ -10,9 +10,10 @@
 //! [`STREAK`] in one epoch, without a pause longer than [`PAUSE_MAX`]. The streak must begin within
 //! the limit. Then the primary is crashed if `status` has promised a failover (`world::lasting`).
 //!
-//! **Assumptions.** The guarantees require a core to wait if commits may exist only outside it. The
-//! oracle checks that independently ([`why_core_must_wait`]). `status` must then name a command,
-//! and the clients must commit once the operator has run that command.
+//! **Assumptions.** The guarantees require a core to wait if commits may exist only outside it, or
+//! if the primary outside it is serving other clients. The oracle checks that independently
+//! ([`why_core_must_wait`]). `status` must then name a command, and the clients must commit once
+//! the operator has run that command.
 //!
 //! **Tested by** the unit tests below and the mutants for I13 in `docs/internals/proof.md`.
 
@@ -163,6 +164,17 @@ pub(crate) fn forecast_limit(estimate: Duration) -> Duration {
     (estimate * 2 + Duration::from_secs(2)).max(Duration::from_secs(5))
 }
 
+/// How much the other members can learn from the last primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PrimaryContact {
+    /// Its node is down, or cannot call a majority.
+    Lost,
+    /// Its node can call a majority.
+    Node,
+    /// In addition, its server is intact and has a lease, so it can name its last commit.
+    Server,
+}
+
 /// What the oracle knows about the data inside and outside the core.
 #[derive(Debug)]
 pub(crate) struct CoreData {
@@ -172,13 +184,18 @@ pub(crate) struct CoreData {
     pub(crate) restarted: BTreeSet<NodeId>,
     /// The amount of the last primary's WAL that no usable member has.
     pub(crate) missing_bytes: u64,
+    /// Whether no usable member has the last commit that a client may know of.
+    pub(crate) lacks_commit: bool,
+    pub(crate) primary: PrimaryContact,
+    /// Whether the data members of the core cannot reach each other's PostgreSQL ports.
+    pub(crate) has_closed_ports: bool,
     /// When any client last had a commit acknowledged.
     pub(crate) since_last_commit: Duration,
 }
 
 /// Why the guarantees forbid an automatic election in the core; `None` if they allow it.
 pub(crate) fn why_core_must_wait(control: &ControlState, data: &CoreData) -> Option<String> {
-    let CoreData { usable, restarted, missing_bytes, since_last_commit } = data;
+    let CoreData { usable, restarted, missing_bytes, .. } = data;
     let elected = &control.elected;
     if elected.primary.or(elected.last_primary).is_some_and(|primary| usable.contains(&primary)) {
         return None;
@@ -186,18 +203,22 @@ pub(crate) fn why_core_must_wait(control: &ControlState, data: &CoreData) -> Opt
     if usable.is_empty() {
         return Some("no member of the core has a usable copy of the database".into());
     }
+    if data.since_last_commit < PAUSE_MAX {
+        return Some("a primary outside the core is still serving other clients".into());
+    }
+    if data.has_closed_ports && data.primary != PrimaryContact::Lost {
+        return Some("no member can tell whether clients could reach a standby".into());
+    }
+    if data.primary == PrimaryContact::Server && !data.lacks_commit {
+        return None;
+    }
     if let Some(member) = control.sync.single_copy().filter(|it| !usable.contains(it)) {
         return Some(format!("{member}, which is outside the core, holds the only copy"));
     }
-    if control.allows_single_copy() && *since_last_commit < PAUSE_MAX {
-        // The members cannot tell this from a broken link to the only standby.
-        return Some("a primary outside the core is still serving other clients".into());
-    }
     if !control.sync.is_lossless() {
-        // A primary that is still serving some clients is kept, so that their commits are not lost.
-        let is_growing = *missing_bytes > 0 && *since_last_commit < PAUSE_MAX;
+        let is_protected = data.lacks_commit && data.primary != PrimaryContact::Lost;
         let is_too_much = *missing_bytes > control.settings.max_lag_bytes;
-        return (is_too_much || is_growing)
+        return (is_protected || is_too_much)
             .then(|| format!("{missing_bytes} bytes of WAL exist only outside the core"));
     }
     let sound = usable - restarted;

@@ -1,14 +1,14 @@
 //! **I14 no commit of a running, reachable primary is abandoned.** While the primary's server is
-//! running, its WAL is readable, and its node is in contact with a majority, no automatic action
-//! loses an acknowledged commit, in either mode.
+//! running, its WAL is readable, its guard is working, and its node can call a majority, no
+//! automatic action loses an acknowledged commit, in either mode.
 //!
 //! **Check.** The oracle tracks for how long the primary has met those conditions. It judges the
 //! contact by the age of the lease, which it computes itself. If the epoch ends automatically after
 //! [`INTACT_FOR`], the member that is elected next must have every commit of that epoch.
 //!
-//! **Assumptions.** The guarantee ends if the former primary's node fails or is cut off before the
-//! election, or if its server does not recover within `election_wait_ms`. It also ends when an
-//! operator requests a failover.
+//! **Assumptions.** The guarantee ends if, before the election, the former primary's node fails or
+//! can no longer call a majority. It also ends if a fault keeps its server from recovering within
+//! `election_wait_ms`, and when an operator requests a failover.
 //!
 //! **Tested by** the unit tests below and the mutants for I14 in `docs/internals/proof.md`.
 
@@ -32,7 +32,8 @@ pub(super) struct NoAbandonedCommit {
     intact: Option<(Epoch, Duration)>,
     /// The duration of new leases at the last check.
     lease: Duration,
-    /// The former primary whose commits the next election must keep, and for how long.
+    /// The former primary whose commits the next election must keep, and by when its server has to
+    /// be able to recover.
     protected: Option<(NodeId, Duration)>,
 }
 
@@ -50,7 +51,8 @@ impl NoAbandonedCommit {
         lease_end: Option<Duration>,
     ) {
         let server = view.servers.iter().find(|server| server.is_reachable_primary);
-        self.protected.take_if(|(_, until)| server.is_none() || at >= *until);
+        self.protected
+            .take_if(|(_, until)| server.is_none_or(|it| !it.can_recover && at >= *until));
         // The epoch may have ended a moment before its command is seen here.
         if control.has_no_primary() {
             return;

@@ -35,7 +35,7 @@ use std::fmt;
 use std::time::Duration;
 
 pub(crate) use i12_routed_commits::{Told, untrue_answer};
-pub(crate) use i13_core_progress::{CoreData, forecast_limit, why_core_must_wait};
+pub(crate) use i13_core_progress::{CoreData, PrimaryContact, forecast_limit, why_core_must_wait};
 pub use i13_core_progress::{CoreProgress, Progress};
 pub use i15_no_needless_intervention::{Conditions, Intervention};
 pub use oracle::{Oracle, Summary};

@@ -102,6 +102,7 @@ pub(super) fn primary(node: u64, epoch: u64) -> ServerView {
         role: ServerRole::Primary,
         up: true,
         is_intact: false,
+        can_recover: false,
         is_reachable_primary: false,
         position: Some(position(epoch, 1_000)),
         streaming_from: None,

@@ -27,7 +27,9 @@ pub struct ServerView {
     pub up: bool,
     /// Whether it runs as a primary, responds to its node, and can read its WAL.
     pub is_intact: bool,
-    /// Whether it was the last to be elected, its node is running, and no link to it is blocked.
+    /// Whether it has no fault that could keep PostgreSQL from starting.
+    pub can_recover: bool,
+    /// Whether it was the last to be elected, and its node can call a majority of the voters.
     pub is_reachable_primary: bool,
     /// The newest timeline and the flush LSN of its directory; `None` if that is empty.
     pub position: Option<WalPosition>,

@@ -14,7 +14,7 @@ use pg_replica_protocol::ids::NodeId;
 use super::cuts::Directions;
 use super::{FaultInjector, Nemesis, Undo};
 use crate::env::endpoint::Endpoint;
-use crate::scenario::{Fault, LinkFlaw, SocketFlaw, Target};
+use crate::scenario::{Fault, LinkFlaw, Ports, SocketFlaw, Target};
 
 /// The default timeouts must cope with members that are 250 ms apart (round trip).
 const TOLERATED_LATENCY: Duration = Duration::from_millis(125);
@@ -75,6 +75,10 @@ impl Outsiders {
 fn is_tolerated(fault: &Fault) -> bool {
     if let Fault::Link { flaw: LinkFlaw::Latency { delay }, .. } = fault {
         return *delay <= TOLERATED_LATENCY;
+    }
+    if let Fault::Firewall { from, to, ports, .. } = fault {
+        // The members then replicate through their nodes.
+        return (*from, *to, *ports) == (Some(Target::All), Target::All, Ports::Postgres);
     }
     matches!(fault, Fault::LogStall { .. } | Fault::Sockets { flaw: SocketFlaw::DnsOutage, .. })
 }

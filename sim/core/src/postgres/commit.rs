@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use pg_replica_protocol::ids::{Epoch, Lsn, Moment};
-use pg_replica_protocol::postgres::ServerRole;
+use pg_replica_protocol::ids::{Epoch, Lsn, Moment, millis};
+use pg_replica_protocol::postgres::{PortActivity, ServerRole};
 
 use super::durable::Marker;
 use super::process::RunningServer;
@@ -26,6 +26,22 @@ impl Running {
     /// name with the epoch of the set.
     pub(super) fn counts(&self, walsender: &Walsender) -> bool {
         walsender.epoch == self.sync.epoch && self.sync.standbys.contains(&walsender.standby)
+    }
+
+    /// What `extension/port_activity.c` reports. A primary hears from the standbys that have a
+    /// direct connection, and from the clients that can answer a probe.
+    pub(super) fn probe_port(&mut self, now: Duration) -> PortActivity {
+        let clients = || self.sessions.values().filter(|link| link.is_remote());
+        let standbys = self.walsenders.values().filter(|it| !it.closed).map(|it| &it.link);
+        let is_heard = clients().chain(standbys).any(|link| link.reaches_postgres_port());
+        let has_remote_clients = clients().next().is_some();
+        if is_heard && self.role == ServerRole::Primary {
+            self.port_heard_at = now;
+        }
+        PortActivity {
+            silent_ms: millis(now.saturating_sub(self.port_heard_at)),
+            has_remote_clients,
+        }
     }
 
     /// Up to where enough standbys have confirmed the WAL, if this server has flushed it up to
@@ -236,6 +252,9 @@ impl RunningServer<'_> {
     fn make_visible(&mut self, commit: &Commit) {
         self.run.visible = self.run.visible.max(commit.lsn);
         self.run.visible_rows += 1;
+        if !commit.row.is_event() {
+            self.run.last_commit = self.run.last_commit.max(commit.lsn);
+        }
     }
 
     fn answer_commit(&mut self, commit: Commit) {

@@ -72,7 +72,10 @@ pub struct SimPostgres {
 impl SimPostgres {
     #[must_use]
     pub fn new(server: Server) -> Self {
-        *lock(&server.core().revoked) = None;
+        // Only the lease file of a running server outlasts the node.
+        if server.primary_epoch().is_none() {
+            *lock(&server.core().revoked) = None;
+        }
         let stalled_in = Arc::new(AtomicU64::new(0));
         Self {
             server,
@@ -208,9 +211,8 @@ impl Postgres for SimPostgres {
         Ok(Observation {
             second_directory,
             client_commits: run.map_or(0, |run| run.client_commits),
-            final_commit_lsn: run
-                .filter(|run| !core.fence_allows_commits(run))
-                .map(|run| run.visible),
+            last_commit_lsn: run.map(|run| run.last_commit),
+            has_stopped_commits: run.is_some_and(|run| *lock(&core.revoked) == Some(run.epoch)),
             ..observation_of(&mut state, process, self.server.core().rules)
         })
     }
@@ -597,6 +599,7 @@ fn observation_of(state: &mut State, process: Process, rules: Rules) -> Observat
         observation.progress = Some(Progress { open_tables: now.as_secs(), ..Progress::default() });
     }
     observation.role = run.role;
+    observation.port = run.probe_port(now);
     // After a restart a standby does not know its flush LSN until it has replayed its own WAL.
     observation.flush_lsn = run.own_wal_replayed_at.is_none().then(|| directory.flush_lsn());
     observation.replay_lsn = match run.role {

@@ -206,7 +206,7 @@ impl State {
 
 /// Draws the time of a start. After a crash it includes reading the WAL.
 fn draw_recovery_time(core: &Core, directory: &Directory, flaws: &ActiveFlaws) -> Duration {
-    let start = core.stream.long_tail(Duration::from_millis(110), Duration::from_millis(900));
+    let start = core.draw_time(Duration::from_millis(110), Duration::from_millis(900));
     if directory.clean {
         return start;
     }
@@ -431,6 +431,7 @@ impl RunningServer<'_> {
     pub(super) fn become_primary(&mut self) {
         let rows: Vec<_> = self.dir.flushed_rows().collect();
         self.run.visible = self.dir.flush_lsn();
+        self.run.last_commit = self.dir.flush_lsn();
         self.run.visible_rows = self.dir.row_count();
         // Before clients connect, the standbys will have confirmed all of these rows.
         let unacknowledged =
@@ -471,7 +472,7 @@ impl RunningServer<'_> {
                 .checkpoint_ends
                 .is_some_and(|end| end <= self.now && self.now < end + CHECKPOINT_HELPS_FOR);
             let span = if has_little_to_write {
-                self.core.stream.long_tail(Duration::from_millis(90), Duration::from_millis(600))
+                self.core.draw_time(Duration::from_millis(90), Duration::from_millis(600))
             } else {
                 self.draw_checkpoint_time()
             };
@@ -536,6 +537,8 @@ impl Running {
             commits: VecDeque::new(),
             waiting_own_sessions: 0,
             client_commits: 0,
+            port_heard_at: true_now(),
+            last_commit: pg_replica_protocol::ids::Lsn::default(),
             flushing: None,
             visible: pg_replica_protocol::ids::Lsn::default(),
             visible_rows: 0,

@@ -326,7 +326,7 @@ impl RunningServer<'_> {
                     return;
                 };
                 let typical = Duration::from_millis(80);
-                let span = self.core.stream.long_tail(typical, Duration::from_millis(900));
+                let span = self.core.draw_time(typical, Duration::from_millis(900));
                 let received = self.run.replay.back().map(|(at, _)| *at);
                 let replay_ends = received.max(self.run.own_wal_replayed_at).unwrap_or(self.now);
                 let creates_timeline_at = replay_ends.max(self.now)
@@ -361,6 +361,7 @@ impl RunningServer<'_> {
         }
         self.core.report(Fact::TimelineCreated { server: self.core.node, origin, parent });
         self.become_primary();
+        self.run.last_commit = self.dir.origin().start_lsn;
         self.announce_timeline();
         for reply in waiting {
             let _ = reply.send(Ok(origin));

@@ -33,6 +33,9 @@ pub struct ServerConfig {
     pub commit_fence: bool,
     /// How many times larger than usual the database is.
     pub size: u32,
+    /// Whether a lengthy operation occasionally takes many times as long as usual. That is a fault
+    /// in its own right, so a hand-written scenario has it only if it says so.
+    pub has_outliers: bool,
     /// The rules of the protocol; a mutant breaks one.
     pub rules: Rules,
 }
@@ -49,6 +52,7 @@ pub(super) struct Core {
     pub(super) registry: Registry,
     pub(super) commit_fence: bool,
     pub(super) size: u32,
+    has_outliers: bool,
     pub(super) rules: Rules,
     pub(super) ended: Notify,
     /// The epoch in which the node has stopped commits. A restart of the node forgets it.
@@ -69,6 +73,7 @@ impl Server {
             registry: config.registry,
             commit_fence: config.commit_fence,
             size: config.size,
+            has_outliers: config.has_outliers,
             rules: config.rules,
             ended: Notify::new(),
             revoked: Mutex::default(),
@@ -384,7 +389,8 @@ impl Server {
         Some(self.0.state().directory.as_ref()?.position())
     }
 
-    /// I14: whether the server is running as a primary, responds to its node, and can read its WAL.
+    /// I14: whether the server is running as a primary, responds to its node, can read its WAL, and
+    /// has the guard without which its node uses no lease.
     #[must_use]
     pub fn is_intact_primary(&self) -> bool {
         let flaws = self.0.state().flaws.clone();
@@ -392,6 +398,25 @@ impl Server {
             && self.process() == Process::Up
             && !flaws.has(PostgresFlaw::DiskStall)
             && !flaws.has(PostgresFlaw::ObservationFails)
+            && self.0.host.is_running(ProcessKind::Guard)
+            && !self.0.host.is_paused(ProcessKind::Guard)
+    }
+
+    /// The end of the last commit that a client may know of; `None` unless it runs as a primary.
+    #[must_use]
+    pub fn last_commit_lsn(&self) -> Option<Lsn> {
+        let state = self.0.state();
+        let run = state.running.as_ref().filter(|run| run.role == ServerRole::Primary)?;
+        Some(run.last_commit)
+    }
+
+    /// Whether this member could start PostgreSQL and read its WAL, given enough time.
+    #[must_use]
+    pub fn can_recover(&self) -> bool {
+        self.has_usable_directory()
+            && self.0.state().flaws.0.is_empty()
+            && self.process() != Process::Hung
+            && self.0.host.disk().current_stall().is_none()
     }
 
     /// Whether the node on this host is running.
@@ -554,9 +579,14 @@ impl Core {
         }
     }
 
+    /// Draws the time of a lengthy operation, such as a start or a promotion.
+    pub(super) fn draw_time(&self, typical: Duration, worst: Duration) -> Duration {
+        self.stream.long_tail(typical, if self.has_outliers { worst } else { typical })
+    }
+
     /// Draws the time of an operation that reads or writes much of the database.
     pub(super) fn draw_for_size(&self, typical: Duration, worst: Duration) -> Duration {
-        self.stream.long_tail(typical * self.size, worst * self.size)
+        self.draw_time(typical * self.size, worst * self.size)
     }
 
     pub(super) fn report(&self, fact: Fact) {

@@ -139,6 +139,10 @@ pub(super) struct Running {
     pub(super) commits: VecDeque<Commit>,
     /// How many commits have been acknowledged to other hosts.
     pub(super) client_commits: u64,
+    /// When the PostgreSQL port last received anything from another host.
+    pub(super) port_heard_at: Duration,
+    /// The end of the last commit of a client, or else of the WAL that the primary started with.
+    pub(super) last_commit: Lsn,
     /// How many of the node's own sessions wait for standbys. Each keeps the slot of a walsender.
     pub(super) waiting_own_sessions: usize,
     pub(super) flushing: Option<Lsn>,

@@ -44,7 +44,7 @@ pub(super) async fn initdb(
     if tool.core.state().flaws.has(PostgresFlaw::InitdbFails) {
         return Err(PostgresError::Permanent("initdb: permission denied".into()));
     }
-    let span = tool.core.stream.long_tail(Duration::from_millis(600), Duration::from_secs(3));
+    let span = tool.core.draw_time(Duration::from_millis(600), Duration::from_secs(3));
     tool.wait(span).await?;
     let system_id = SystemId(tool.core.stream.next_u64());
     tool.core.state().directory = Some(Directory::new(system_id, Some(cluster), epoch));

@@ -16,7 +16,7 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 
 pub(super) async fn convert(core: &Core, cluster: ClusterId) -> Result<(), PostgresError> {
     let mut tool = Tool::begin(core)?;
-    let half = || core.stream.long_tail(Duration::from_secs(1), Duration::from_secs(4));
+    let half = || core.draw_time(Duration::from_secs(1), Duration::from_secs(4));
     // `pg_upgrade` starts the old server, which writes WAL that no standby has.
     let from = tool.with_directory(|old| {
         let from = (old.system_id, old.position());
@@ -43,7 +43,7 @@ pub(super) async fn relink(
 ) -> Result<(), PostgresError> {
     let mut tool = Tool::begin(core)?;
     let source = tool.copy_source(source, false).await?;
-    tool.wait(core.stream.long_tail(Duration::from_millis(500), Duration::from_secs(3))).await?;
+    tool.wait(core.draw_time(Duration::from_millis(500), Duration::from_secs(3))).await?;
     require_space(core)?;
     tool.with_directory(|old| {
         let how = source.upgraded.filter(|it| it.has_bundle && source.system_id == new);

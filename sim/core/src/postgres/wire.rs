@@ -19,6 +19,7 @@ use super::operations::within;
 use super::routed::RoutedRequest;
 use super::server::{Core, Server};
 use super::session::ClientInbox;
+use crate::env::clock::true_now;
 use crate::env::endpoint::Endpoint;
 use crate::env::fabric::{Channel, Fabric, Port};
 use crate::record::facts::{Row, UnacknowledgedRow};
@@ -284,7 +285,18 @@ impl Registry {
 
     /// Delivers what the opener of a connection has sent, unless a firewall refuses it.
     fn deliver_request(&self, from: Endpoint, node: NodeId, port: Port, input: Input) {
-        if self.is_refused(from, node, port) { input.refuse() } else { self.deliver(node, input) }
+        if self.is_refused(from, node, port) {
+            return input.refuse();
+        }
+        let is_login = input.needs_postmaster() && port == Port::Postgres;
+        if is_login
+            && from != Endpoint::Host(node)
+            && let Some(server) = self.server(node)
+            && let Some(run) = &mut server.core().state().running
+        {
+            run.port_heard_at = true_now();
+        }
+        self.deliver(node, input);
     }
 
     /// Delivers `input` to the process of `node`. If that process does not run, the sender's
@@ -341,6 +353,11 @@ impl Connection {
 
     fn is_refused(&self) -> bool {
         self.registry.is_refused(self.from, self.server, self.port)
+    }
+
+    /// Whether it is a working connection to the PostgreSQL port, rather than through the node.
+    pub(super) fn reaches_postgres_port(&self) -> bool {
+        self.port == Port::Postgres && self.is_open()
     }
 
     /// Whether the connection came through the PostgreSQL port from another host.

@@ -277,6 +277,7 @@ impl World {
             registry: self.registry.clone(),
             commit_fence: true,
             size: self.plan.cluster.size,
+            has_outliers: self.plan.is_generated,
             rules: self.rules,
         });
         let killed = server.clone();
@@ -522,9 +523,9 @@ impl World {
                 role: server.role().unwrap_or(ServerRole::Standby),
                 up: server.process() == ServerProcess::Up,
                 is_intact: server.is_intact_primary(),
+                can_recover: server.can_recover(),
                 is_reachable_primary: newest.elected.last_primary == Some(server.node())
-                    && server.has_working_node()
-                    && members.iter().all(|it| self.is_linked(server.node(), it.server.node())),
+                    && self.can_call_majority(server.node()),
                 position,
                 streaming_from: primary.filter(|primary| self.gets_wal_of(server, *primary)),
                 lag_bytes: end.ahead_of(own),
@@ -547,6 +548,17 @@ impl World {
             has_majority: voters.iter().any(|node| contacts(node) >= majority),
             is_fenced: primary.is_some_and(|it| it.server.is_fenced()),
         }
+    }
+
+    /// Whether this node is running, and can open connections to a majority of the voters.
+    pub(super) fn can_call_majority(&self, node: NodeId) -> bool {
+        let is_running = |node| self.member(node).is_some_and(|it| it.server.has_working_node());
+        let can_call = |voter: &&NodeId| {
+            is_running(**voter)
+                && self.fabric.connects(Endpoint::Host(node), Endpoint::Host(**voter), Port::Node)
+        };
+        let voters = self.oracle.raft_voters();
+        is_running(node) && voters.iter().filter(can_call).count() * 2 > voters.len()
     }
 
     /// Whether nothing blocks the connections between these two nodes.

@@ -12,9 +12,11 @@ use pg_replica_protocol::ids::NodeId;
 use super::CHECK_INTERVAL;
 use super::cluster::World;
 use crate::env::clock::{sleep, true_now};
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::Port;
 use crate::env::host::ProcessKind;
 use crate::invariants::{
-    CoreData, CoreProgress, Progress, WorldView, forecast_limit, why_core_must_wait,
+    CoreData, CoreProgress, PrimaryContact, Progress, WorldView, forecast_limit, why_core_must_wait,
 };
 use crate::nemesis::FaultInjector;
 use crate::record::sometimes::RareState;
@@ -115,11 +117,28 @@ impl World {
         let is_behind = |node: &NodeId| end_of(*node) < Some(needed);
         let restarted = usable.iter().copied().filter(has_restarted).filter(is_behind).collect();
         let last_commit = self.last_commits().into_iter().map(|(_, at)| at).max();
+        let commit_end = primary.and_then(|it| self.member(it)?.server.last_commit_lsn());
+        let has_closed_ports = usable.iter().tuple_combinations().any(|(one, other)| {
+            !self.fabric.connects(Endpoint::Host(*one), Endpoint::Host(*other), Port::Postgres)
+        });
         CoreData {
             usable: usable.into_iter().collect(),
             restarted,
+            lacks_commit: best < commit_end.unwrap_or(needed),
+            primary: primary.map_or(PrimaryContact::Lost, |it| self.contact_with(it)),
+            has_closed_ports,
             missing_bytes: needed.ahead_of(best),
             since_last_commit: true_now().saturating_sub(last_commit.unwrap_or_default()),
+        }
+    }
+
+    fn contact_with(&self, primary: NodeId) -> PrimaryContact {
+        let is_intact = self.member(primary).is_some_and(|it| it.server.is_intact_primary());
+        let has_lease = self.oracle.lease_end(primary).is_some_and(|end| true_now() < end);
+        match self.can_call_majority(primary) {
+            true if is_intact && has_lease => PrimaryContact::Server,
+            true => PrimaryContact::Node,
+            false => PrimaryContact::Lost,
         }
     }
 

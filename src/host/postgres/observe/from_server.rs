@@ -7,8 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pg_replica_protocol::ids::{Lsn, Timeline};
 use pg_replica_protocol::postgres::{
-    AttachedStandby, Details, Observation, Process, ServerFacts, ServerRole, SyncStandbys,
-    WalReceiver,
+    AttachedStandby, Details, Observation, PortActivity, Process, ServerFacts, ServerRole,
+    SyncStandbys, WalReceiver,
 };
 use rustix::process::Pid;
 
@@ -92,7 +92,12 @@ pub(super) fn interpret(
         replay_hold: standby.and_then(ObservedStandby::replay_hold),
         waits_for_wal_disk: primary.is_some_and(|primary| primary.waits_for_wal_disk),
         client_commits: primary.map_or(0, |primary| primary.client_commits),
-        final_commit_lsn: primary.and_then(|primary| primary.final_commit_lsn),
+        last_commit_lsn: primary.map(|primary| primary.last_commit_lsn),
+        has_stopped_commits: primary.is_some_and(|primary| primary.has_stopped_commits),
+        port: PortActivity {
+            silent_ms: state.port_silent_ms,
+            has_remote_clients: state.has_remote_clients,
+        },
         user_slots: state.user_slots(),
         receiver: standby.and_then(|standby| wal_receiver(standby, upstream)),
         attached_standbys: state.walsenders.iter().filter_map(attached_standby).collect(),

@@ -18,6 +18,7 @@ mod disk_space;
 mod follow;
 mod maintenance;
 mod managed_server;
+mod member_hosts;
 mod member_slots;
 mod operation_lock;
 mod promote;
@@ -35,6 +36,7 @@ mod upstream_link;
 mod volume_ages;
 mod watch_binaries;
 mod watch_files;
+mod watch_walsenders;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -158,6 +160,8 @@ impl OsPostgres {
         drop(tokio::spawn(watch_files::watch_server_log(parts.server.clone())));
         drop(tokio::spawn(watch_files::watch_other_logs(parts.server.clone())));
         drop(tokio::spawn(disk_space::watch_disk_space(parts.server.clone())));
+        drop(tokio::spawn(member_hosts::publish_member_hosts(parts.server.clone(), board.clone())));
+        drop(tokio::spawn(watch_walsenders::watch_walsenders(parts.server.clone())));
         drop(tokio::spawn(parts.binaries.clone().watch()));
         drop(tokio::spawn(parts.volumes.clone().watch()));
     }

@@ -9,6 +9,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};
+use std::net::IpAddr;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -33,11 +34,21 @@ const SIZE: u64 = 4096;
 /// The file format version. The extension refuses to start with any other version.
 const FORMAT: u64 = 1;
 
+/// The offset of the epoch in which the server is the primary.
+const EPOCH_OFFSET: u64 = 24;
+
 /// The offset of the flag that says whether commits require standby confirmation.
 const NEEDS_STANDBYS_OFFSET: u64 = 32;
 
 /// The offset of the time until which logins wait for a lease, instead of being refused.
 const LOGINS_WAIT_OFFSET: u64 = 40;
+
+/// The offset of the flag that says whether the primary has begun to step down.
+const IS_REVOKED_OFFSET: u64 = 48;
+
+/// The offset of the members' IP addresses, and how many there is room for.
+const MEMBER_HOSTS_OFFSET: u64 = 56;
+const MEMBER_HOSTS_MAX: usize = 64;
 
 /// The running server's lease file.
 #[derive(Debug, Default)]
@@ -46,6 +57,8 @@ pub(crate) struct LeaseFile {
     opened: Mutex<Option<OpenFile>>,
     /// The epoch whose leases are no longer passed on, even if the server restarts.
     revoked: Mutex<Option<Epoch>>,
+    /// Kept for the next server's file, so that it has them before the first login.
+    member_hosts: Mutex<Vec<IpAddr>>,
 }
 
 #[derive(Debug)]
@@ -62,6 +75,7 @@ impl LeaseFile {
     /// Opens the lease file of a server started by a previous node process. Does nothing if a file
     /// is already open.
     pub(crate) fn open_of_running(&self, server: &Postmaster) -> io::Result<()> {
+        let mut revoked = self.revoked.lock();
         let mut opened = self.opened.lock();
         if opened.is_some() {
             return Ok(());
@@ -75,13 +89,16 @@ impl LeaseFile {
         let Some(path) = path else { return Ok(()) };
         let read = || {
             let file = OpenOptions::new().read(true).write(true).open(&path)?;
-            let mut epoch = [0; 8];
-            file.read_exact_at(&mut epoch, 24)?;
-            Ok((file, Epoch(u64::from_ne_bytes(epoch))))
+            let epoch = Epoch(read_number(&file, EPOCH_OFFSET)?);
+            let is_revoked = read_number(&file, IS_REVOKED_OFFSET)? != 0;
+            Ok((file, epoch, is_revoked))
         };
-        let (file, epoch) = read().map_err(|why: io::Error| {
+        let (file, epoch, is_revoked) = read().map_err(|why: io::Error| {
             io::Error::new(why.kind(), format!("{}: {why}", path.display()))
         })?;
+        if is_revoked {
+            *revoked = Some(epoch);
+        }
         let lease = (epoch, Moment::default());
         *opened = Some(OpenFile { file, epoch: Some(epoch), lease });
         Ok(())
@@ -108,6 +125,13 @@ impl LeaseFile {
             io::Error::new(why.kind(), format!("could not create {}: {why}", path.display()))
         })?;
         *self.opened.lock() = Some(opened);
+        self.write_member_hosts()?;
+        let revoked = *self.revoked.lock();
+        if let Some(revoked) = revoked
+            && epoch == Some(revoked)
+        {
+            self.revoke(revoked)?;
+        }
         remove_unused();
         Ok(path)
     }
@@ -132,12 +156,14 @@ impl LeaseFile {
         }
     }
 
-    /// Ends the lease now, and ignores all renewals for this epoch.
+    /// I14: ends the lease now, and ignores all renewals for this epoch. The file records this, so
+    /// that a restarted node does the same.
     pub(crate) fn revoke(&self, epoch: Epoch) -> io::Result<()> {
         *self.revoked.lock() = Some(epoch);
         let Some(opened) = &mut *self.opened.lock() else { return Ok(()) };
         opened.lease = (epoch, Moment::default());
-        opened.write()
+        opened.write()?;
+        opened.file.write_all_at(&1u64.to_ne_bytes(), IS_REVOKED_OFFSET)
     }
 
     /// I3: while this flag is set, commits are not acknowledged if `synchronous_standby_names` is
@@ -145,6 +171,24 @@ impl LeaseFile {
     pub(crate) fn set_needs_standbys(&self, needs_standbys: bool) -> io::Result<()> {
         let Some(opened) = &*self.opened.lock() else { return Ok(()) };
         opened.file.write_all_at(&u64::from(needs_standbys).to_ne_bytes(), NEEDS_STANDBYS_OFFSET)
+    }
+
+    /// Tells the server which sessions come from the members' hosts (`extension/port_activity.c`).
+    pub(crate) fn set_member_hosts(&self, hosts: Vec<IpAddr>) -> io::Result<()> {
+        *self.member_hosts.lock() = hosts;
+        self.write_member_hosts()
+    }
+
+    fn write_member_hosts(&self) -> io::Result<()> {
+        let mut table = [[0; 16]; MEMBER_HOSTS_MAX];
+        for (entry, host) in table.iter_mut().zip(&*self.member_hosts.lock()) {
+            *entry = match host {
+                IpAddr::V4(host) => host.to_ipv6_mapped().octets(),
+                IpAddr::V6(host) => host.octets(),
+            };
+        }
+        let Some(opened) = &*self.opened.lock() else { return Ok(()) };
+        opened.file.write_all_at(table.as_flattened(), MEMBER_HOSTS_OFFSET)
     }
 
     /// Records the epoch in which the server is about to be promoted.
@@ -166,6 +210,12 @@ impl OpenFile {
         let epoch = self.epoch.unwrap_or_default().0;
         self.file.write_all_at(&[FORMAT, end, !end, epoch].map(u64::to_ne_bytes).concat(), 0)
     }
+}
+
+fn read_number(file: &File, offset: u64) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok(u64::from_ne_bytes(bytes))
 }
 
 fn nanos(moment: Moment) -> u64 {

@@ -26,6 +26,8 @@ pub(crate) struct ServerState {
     sync_epoch: String,
     /// Whether commits wait for standbys at all. The checkpointer maintains this flag.
     pub(crate) commits_wait: bool,
+    pub(crate) port_silent_ms: u64,
+    pub(crate) has_remote_clients: bool,
     pub(crate) role: ObservedRole,
     pub(crate) walsenders: Vec<Walsender>,
     /// Excludes temporary and invalidated slots.
@@ -43,7 +45,8 @@ pub(crate) enum ObservedRole {
 pub(crate) struct ObservedPrimary {
     pub(crate) timeline: Timeline,
     pub(crate) flush_lsn: Lsn,
-    pub(crate) final_commit_lsn: Option<Lsn>,
+    pub(crate) has_stopped_commits: bool,
+    pub(crate) last_commit_lsn: Lsn,
     pub(crate) client_commits: u64,
     pub(crate) waits_for_wal_disk: bool,
 }
@@ -79,6 +82,7 @@ pub(crate) struct ReceiverConnection {
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Walsender {
+    pub(crate) pid: i32,
     /// The connection's `application_name`.
     pub(crate) name: String,
     pub(crate) is_streaming: bool,

@@ -91,11 +91,15 @@ async fn connect_to_server(
     server: PathBuf,
     board: Arc<StatusBoard>,
 ) -> io::Result<()> {
+    let address = tunnel.get_ref().0.peer_addr()?;
     if !board.snapshot().control.keeps_data(from) {
+        tracing::warn!("refused to forward replication to {from} ({address}): not a data member");
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     let startup = StartupPacket::read(&mut tunnel).await?.for_replication();
     let mut local = UnixStream::connect(server).await?;
+    // PostgreSQL sees only a local connection, so this is the only record of who received the data.
+    tracing::info!("forwarding a replication connection from {from} ({address}) to PostgreSQL");
     local.write_all(&startup.encode()?).await?;
     relay(local, tunnel).await
 }

@@ -14,6 +14,7 @@ use futures_util::future::select;
 use futures_util::stream::FuturesUnordered;
 use itertools::Itertools;
 use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ha::{Event, IdentityStatus};
 use pg_replica_protocol::ids::{Moment, NodeId};
 use tokio::sync::oneshot;
@@ -163,6 +164,11 @@ async fn poll_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool)
     let mut asking: FuturesUnordered<_> = silent.iter().map(|it| poll(&context, *it)).collect();
     let mut until = (!has_booted).then(|| clock.now() + SHORT_LIMIT);
     let mut others = RaftProgress::default();
+    let is_enough = |silent: &BTreeSet<NodeId>, others: RaftProgress| {
+        are_left_behind(&raft.control(), silent)
+            && raft.progress().includes(others)
+            && context.config.rules.await_no_standby_of_single_copy()
+    };
     while needed > 0
         && until.is_none_or(|until| clock.now() < until)
         && context.config.rules.check_rollback_before_voting()
@@ -170,8 +176,8 @@ async fn poll_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool)
         let answer = E::Rt::timeout(REVIEW_INTERVAL, asking.next()).await.ok().flatten();
         if let Some((voter, progress)) = answer {
             silent.remove(&voter);
-            needed -= 1;
             others = others.furthest(progress);
+            needed = if is_enough(&silent, others) { 0 } else { needed - 1 };
         }
         if has_booted && (answer.is_some() || raft.was_called()) {
             let silent = silent.clone();
@@ -195,6 +201,13 @@ async fn poll_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool)
 fn answers_needed(voters: &BTreeSet<NodeId>, own: NodeId) -> usize {
     let others = voters.iter().filter(|voter| **voter != own).count();
     voters.len().div_ceil(2).min(others)
+}
+
+/// Whether the silent voters are only the standbys that a single copy is doing without. They were
+/// unavailable before this member restarted, so waiting for them would only prolong the outage.
+fn are_left_behind(control: &ControlState, silent: &BTreeSet<NodeId>) -> bool {
+    let Some(primary) = control.sync.settled_single_copy() else { return false };
+    silent.iter().all(|node| *node != primary && control.keeps_data(*node))
 }
 
 /// Polls one voter until it responds.

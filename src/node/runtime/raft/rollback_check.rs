@@ -47,6 +47,12 @@ pub struct RaftProgress {
 }
 
 impl RaftProgress {
+    /// Whether this log has every entry that `other` knows to be committed.
+    #[must_use]
+    pub fn includes(self, other: Self) -> bool {
+        self.last >= other.committed
+    }
+
     /// Returns the field-by-field maximum.
     #[must_use]
     pub fn furthest(self, other: Self) -> Self {

@@ -78,6 +78,8 @@ impl Agent {
             down_ms: self.down_ms(now),
             unrecorded_outage: self.unrecorded_outage(cx),
             idle_ms: millis(now.since(self.postgres.committed_at)),
+            last_commit_lsn: trusted.and_then(|seen| seen.last_commit_lsn),
+            port: trusted.map(|seen| seen.port).unwrap_or_default(),
             stepped_down: self.stepped_down().map(|why| (cx.epoch(), why)),
             leased: self.has_lease(cx),
             outlived_epoch: self.outlived_epoch,

@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::control::{ControlState, Positions};
+use crate::control::{ControlState, Positions, Timing};
 use crate::diagnostic;
 use crate::diagnostic::Diagnostic;
 use crate::health::{Finding, HealthCode};
 use crate::ids::NodeId;
 use crate::postgres::{Check, CheckFailure, Process};
+use crate::rules::Rules;
 
 use crate::ha::report::{FailedCheck, Report};
 
@@ -25,8 +26,9 @@ const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// writes would continue.
 pub(super) const DELAY_MAX: Duration = Duration::from_secs(3);
 
-/// A primary to which nobody can log in is assumed to be unreachable for clients as well, once none
-/// has committed for this long. `status` has to report an outage within 10 s (R10).
+/// A primary that does not respond to its own node's logins is assumed to be unavailable to clients
+/// as well, once none has committed for this long. `status` has to report an outage within 10 s
+/// (R10).
 const SHUT_OUT_AFTER: Duration = Duration::from_secs(7);
 
 /// The live members and their latest reports.
@@ -100,23 +102,48 @@ impl<'a> Alive<'a> {
         Some(Impairment { why, lasts: Duration::from_millis(oldest.silent_ms) })
     }
 
-    /// How long logins to the primary have gone unanswered without any client committing. Returns
-    /// `None` until that has lasted long enough to assume an outage.
+    /// How long clients have apparently been unable to reach the primary, if there is evidence of
+    /// that. Idle clients are no evidence, and neither is a firewall between the members.
     pub(super) fn shut_out(&self, primary: NodeId) -> Option<Duration> {
         let report = self.get(primary)?;
+        let timing = &self.control.settings.timing;
+        let idle = Duration::from_millis(report.idle_ms);
         let own = report.own_failures().find(|it| it.check == Check::OwnLogin && is_dead(it));
-        let own = own.map(|failed| Duration::from_millis(failed.silent_ms));
-        let no_login = own.max(self.unreachable(primary).map(|impairment| impairment.lasts))?;
-        let lasts = no_login.min(Duration::from_millis(report.idle_ms));
-        let unresponsive = self.control.settings.timing.unresponsive();
-        (lasts >= SHUT_OUT_AFTER.min(unresponsive / 2)).then_some(lasts)
+        let no_login = own.map(|failed| idle.min(Duration::from_millis(failed.silent_ms)));
+        if no_login >= Some(SHUT_OUT_AFTER.min(timing.unresponsive() / 2)) {
+            return no_login;
+        }
+        self.unreachable(primary)?;
+        let lasts = report.port.silence_of_clients().min(idle);
+        (lasts >= timing.stall_limit()).then_some(lasts)
     }
 
-    /// Whether this member has been failing its checks for at least `unresponsive_ms`. A primary
-    /// would be replaced after that long. The election avoids such a member if possible.
-    pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
+    /// Why it is doubtful that the primary is serving clients. The other members' failed logins
+    /// raise no doubt while clients are committing, or are at least in contact.
+    pub(super) fn doubt_about(&self, primary: NodeId) -> Option<Impairment> {
+        let report = self.get(primary)?;
+        let no_client = report.port.silence().min(Duration::from_millis(report.idle_ms));
+        if no_client < self.control.settings.timing.stall_limit() {
+            return self.own_impairment(primary);
+        }
+        self.impairment(primary)
+    }
+
+    /// Whether an election should do without this member if it can, because the member would soon
+    /// be replaced again. If that could cost commits, an unreachable member is elected instead, and
+    /// then hands them over.
+    pub(super) fn should_pass_over(&self, node: NodeId, rules: Rules) -> bool {
         let limit = self.control.settings.timing.unresponsive();
-        self.impairment(node).is_some_and(|impairment| impairment.lasts >= limit)
+        let is_broken = self.own_impairment(node).is_some_and(|it| it.lasts >= limit);
+        let costs_nothing =
+            self.control.sync.is_lossless() || !rules.prefer_commits_to_reachability();
+        is_broken || (costs_nothing && self.unreachable(node).is_some())
+    }
+
+    /// Whether only the primary checks this standby. If the link between the two breaks, no third
+    /// member can tell which of them the clients can still reach.
+    pub(super) fn has_no_third_opinion(&self, standby: NodeId) -> bool {
+        self.checkers_of(standby).all(|checker| self.control.elected.primary == Some(checker.node))
     }
 
     /// Whether this member passes its own checks, and another member can log in to it.
@@ -167,6 +194,17 @@ impl<'a> Alive<'a> {
             .filter(move |report| report.node != node && report.process == Process::Up)
             .filter(|report| !self.control.has_no_vote(report.node))
     }
+}
+
+/// How long the port of a reachable primary may be silent. An idle client answers about once a
+/// second. The limit is reached before a stall of the commits would lead to a single copy.
+pub(super) fn contact_limit(timing: &Timing) -> Duration {
+    timing.stall_limit() * 2 / 3
+}
+
+/// Whether clients are connected to this primary, but none of them is answering.
+pub(super) fn has_lost_clients(primary: &Report, timing: &Timing) -> bool {
+    primary.port.silence_of_clients() > contact_limit(timing)
 }
 
 /// Why a standby would be unable to report its WAL position in an election.

@@ -6,7 +6,8 @@
 //!
 //! While the primary's lease is valid, a failover also requires two independent signals.
 //! The primary's node must have stopped reporting, and its PostgreSQL server must be unreachable
-//! from every standby. Restarting the node therefore does not cause a failover.
+//! from every standby. Restarting the node therefore does not cause a failover. A standby that
+//! streams through the primary's node loses both at once, so it provides no second signal.
 //!
 //! The leader's own links may be the problem, so it never relies on its own view (I13). A primary
 //! that gets no response from the leader contacts all voters, and each voter reports when it last
@@ -26,7 +27,7 @@ use crate::control::{Command, EndReason};
 use crate::ids::{Moment, NodeId, millis};
 
 use super::Coordinator;
-use super::cannot_serve::DOUBLINGS_MAX;
+use super::cannot_serve::{DOUBLINGS_MAX, STREAM_SILENCE_MAX};
 use super::reports::LastReport;
 use crate::ha::action::Action;
 use crate::ha::event::RaftView;
@@ -112,14 +113,29 @@ impl Coordinator {
         // Without a lease, PostgreSQL serves no client, even if a standby can still reach it.
         let is_fenced = self.is_silent_beyond_lease(now, primary);
         let is_received = self.last_received(primary).is_some_and(|at| now.since(at) <= suspect);
-        let has_second_signal = !is_received || is_fenced;
+        let is_independent = self.current.is_unheard || self.had_direct_stream(primary);
+        let has_second_signal = (!is_received && is_independent) || is_fenced;
         let why =
             if self.has_exited(now, primary) { EndReason::Refused } else { EndReason::Silent };
         (has_second_signal || !self.rules.require_second_failure_signal()).then_some(why)
     }
 
+    /// Whether both the node and PostgreSQL appear to have exited on the primary's host. The node
+    /// must be refusing Raft connections, and no standby may have a replication stream. One standby
+    /// is not enough, because a firewall between the primary and this leader can both refuse
+    /// connections and reset the leader's own stream.
     fn has_exited(&self, now: Moment, primary: NodeId) -> bool {
-        self.refuses_since(primary).is_some() && !self.is_streaming(now, primary)
+        let may_be_running = !self.had_direct_stream(primary)
+            || (self.is_streaming(now, primary) && self.rules.confirm_refusal_with_all_standbys());
+        self.refuses_since(primary).is_some() && !may_be_running
+    }
+
+    /// Whether a standby had a direct connection for as long as the primary's node was heard. If
+    /// not, the standbys were cut off already, or depended on that node, and say nothing new.
+    fn had_direct_stream(&self, primary: NodeId) -> bool {
+        let node_heard_at = self.last_contact(primary).unwrap_or_default();
+        node_heard_at.since(self.current.port_heard_at) <= STREAM_SILENCE_MAX
+            || !self.rules.discount_forwarded_stream()
     }
 
     /// How long the primary may be silent.
@@ -175,16 +191,13 @@ impl Coordinator {
         })
     }
 
-    /// Whether both the node and PostgreSQL appear to have exited on the primary's host. The node
-    /// must be refusing Raft connections, and the standbys must have lost their replication
-    /// streams. One standby is not enough, because a firewall between the primary and this leader
-    /// can both refuse connections and reset the leader's own stream.
+    /// Like [`Self::has_exited`], but a standby must also have seen its stream end.
     fn has_died(&self, now: Moment, primary: NodeId) -> bool {
         let Some(since) = self.refuses_since(primary) else { return false };
         let epoch = self.current.epoch;
         let has_lost = |it: &LastReport| it.at >= since && it.lost_stream == Some(epoch);
-        let has_second_signal = self.last_reports.values().any(has_lost)
-            && !(self.is_streaming(now, primary) && self.rules.confirm_refusal_with_all_standbys());
+        let has_second_signal =
+            self.last_reports.values().any(has_lost) && self.has_exited(now, primary);
         has_second_signal || !self.rules.require_second_failure_signal()
     }
 

@@ -449,6 +449,12 @@ impl<'a> Forecaster<'a> {
         self.alive.impairment(node).map(|impairment| impairment.why)
     }
 
+    /// Like [`Self::why_unresponsive`], unless clients show that they can reach the primary.
+    #[must_use]
+    pub fn why_in_doubt(&self, primary: NodeId) -> Option<Diagnostic> {
+        self.alive.doubt_about(primary).map(|impairment| impairment.why)
+    }
+
     /// Explains why the elected primary is unavailable for writes. Returns `None` if the latest
     /// reports show no problem.
     #[must_use]
@@ -464,13 +470,15 @@ impl<'a> Forecaster<'a> {
         cannot_report(report).is_none()
             && self.other_timeline(report).is_none()
             && self.too_far_behind(report).is_none()
-            && !(self.alive.is_unresponsive(report.node) && self.can_elect_without_unresponsive())
+            && !self.would_be_passed_over(report.node)
     }
 
-    /// The election leaves out the unresponsive standbys only if it does not need their WAL.
-    fn can_elect_without_unresponsive(&self) -> bool {
-        let others = self.alive.reports().filter(|it| !self.alive.is_unresponsive(it.node));
-        Self::new(self.control, others, self.primary_position).election().is_ok()
+    /// The election passes over a standby only if it does not need that standby's WAL.
+    fn would_be_passed_over(&self, node: NodeId) -> bool {
+        let should_pass_over = |node| self.alive.should_pass_over(node, Rules::ALL_KEPT);
+        let others = self.alive.reports().filter(|it| !should_pass_over(it.node));
+        should_pass_over(node)
+            && Self::new(self.control, others, self.primary_position).election().is_ok()
     }
 
     fn other_timeline(&self, report: &Report) -> Option<String> {

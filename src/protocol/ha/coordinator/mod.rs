@@ -118,6 +118,8 @@ struct CurrentEpoch {
     silence_begins: Moment,
     /// No standby has received anything from this epoch's primary yet.
     is_unheard: bool,
+    /// When a standby last heard from the primary through the PostgreSQL port.
+    port_heard_at: Moment,
     /// The newest WAL position that the primary has reported.
     primary_position: Option<WalPosition>,
     /// The elected primary's replay position. Promotion completes only after all WAL has been
@@ -135,9 +137,8 @@ struct CurrentEpoch {
     is_reelected: bool,
     /// Set while the primary's node is refusing Raft connections.
     refusal: Option<RefusedConnections>,
-    /// When the coordinator first saw that the primary could not serve clients and that a standby
-    /// was healthy.
-    replaceable_since: Option<Moment>,
+    /// Since when there has been a healthy standby.
+    healthy_standby_since: Option<Moment>,
     /// Set while the primary is being asked to hand over to a standby.
     step_down: Option<EndReason>,
     /// When the coordinator first saw that the primary's disk was full and that a standby could
@@ -361,6 +362,7 @@ impl CurrentEpoch {
             epoch,
             since,
             silence_begins: since,
+            port_heard_at: since,
             progressed_at: since,
             outages,
             noted_wal_at: since,

@@ -326,6 +326,11 @@ impl OutageMeter {
             .then(|| writes_stopped(control, OutageCause::SilentInPause, down))
     }
 
+    /// How long the primary has seemed to be serving; `None` during an outage.
+    pub(super) fn open_for(&self, now: Moment) -> Option<Duration> {
+        self.open_since.map(|since| now.since(since))
+    }
+
     fn ongoing(&self) -> Option<Outage> {
         if self.open_since.is_some() {
             return None;

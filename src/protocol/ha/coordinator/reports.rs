@@ -126,6 +126,8 @@ impl Coordinator {
             outages.on_report(&report, (commits, shut_out), &self.control, now);
             if report.process == Process::Up {
                 self.current.user_slots.clone_from(&report.user_slots);
+                // The server has outlived these streams, so their end is no sign of an exit.
+                self.last_reports.values_mut().for_each(|last| last.lost_stream = None);
             }
         }
         let lost_stream = self.note_stream(&report, now);
@@ -178,6 +180,9 @@ impl Coordinator {
             self.current.is_unheard = false;
             let heard_at = now.before(Duration::from_millis(receiver.silent_ms));
             self.current.outages.on_stream_heard(heard_at);
+            if !receiver.is_forwarded {
+                self.current.port_heard_at = self.current.port_heard_at.max(heard_at);
+            }
             return None;
         }
         if report.process != Process::Up || self.control.cascade_source(report.node).is_some() {

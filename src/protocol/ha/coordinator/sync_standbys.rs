@@ -15,7 +15,10 @@
 //! 3. Once n3 has flushed up to 0/5000, `SettleSync` drops the old set.
 //!
 //! If the cluster allows it, "the primary is the only copy" takes the place of a set while no
-//! standby is available. It is entered and left in the same three steps.
+//! standby is available. It is entered and left in the same three steps, and only if it lets
+//! clients commit. In step 3, the primary's last commit is recorded in `known_wal`. An election
+//! can then do without the standbys, because it would notice if the primary had lost a commit that
+//! they confirmed (L6).
 //!
 //! Each step is derived from the control state and the primary's latest report, so a change can
 //! safely be interrupted at any point.
@@ -23,20 +26,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::control::{Command, ControlState, SyncConfig, Timing};
-use crate::ids::{Lsn, Moment, NodeId};
+use crate::control::{Command, ControlState, SyncConfig};
+use crate::ids::{Lsn, Moment, NodeId, WalPosition};
 use crate::postgres::{Process, SyncStandbys};
 use crate::rules::Rules;
 
 use super::Coordinator;
+use super::alive::has_lost_clients;
 use super::commit_flow::{CommitBlocker, confirmed_lsn};
 use crate::ha::report::{Report, report_limit};
 
-/// A synchronous standby may be disconnected for at least this long. This allows enough time for a
-/// restart, so that routine maintenance does not remove the standby and then add it back.
-const DROP_AFTER_MIN: Duration = Duration::from_secs(3);
-/// How long replication may take to resume after a disturbance has ended.
-const RESUME_TIME: Duration = Duration::from_secs(2);
 /// The maximum lag at which a standby can become synchronous. A standby that is far behind could
 /// stall commits and keep the change from completing.
 const JOIN_WITHIN_BYTES: u64 = 1 << 20;
@@ -46,11 +45,6 @@ const FLAPPING_WITHIN: Duration = Duration::from_mins(10);
 /// How long a flapping standby must stream without a break before commits wait for it again. Each
 /// loss stalls commits for a few seconds, but there is only one copy in the meantime.
 const STEADY_AFTER: Duration = Duration::from_secs(30);
-
-/// How long a synchronous standby may confirm nothing before it is replaced.
-fn drop_after(timing: &Timing) -> Duration {
-    DROP_AFTER_MIN.max(timing.suspect() + RESUME_TIME)
-}
 
 /// Why a standby cannot be relied on, even if the primary still shows it as connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +98,12 @@ impl Coordinator {
             Some(_) => self.holds_up_commits(node, report, now).then_some((node, Absence::Stuck)),
         };
         let absent = control.data_members().filter_map(absence).collect();
-        self.current.sync.next_step(now, control, report, &absent, self.rules)
+        let step = self.current.sync.next_step(now, control, report, &absent, self.rules)?;
+        let is_useless =
+            matches!(step, Command::ProposeSync { target: SyncConfig::SingleCopy { .. }, .. })
+                && !would_commit_alone(control, report)
+                && self.rules.record_single_copy_only_for_clients();
+        (!is_useless).then_some(step)
     }
 
     /// I15: how long a standby's node may be silent.
@@ -132,7 +131,7 @@ impl Coordinator {
         let control = &self.control;
         let is_stalled = self.current.commits.blocked.is_some_and(|(why, since)| {
             matches!(why, CommitBlocker::WaitsForStandbys | CommitBlocker::TooFewStandbys)
-                && now.since(since) > drop_after(&control.settings.timing)
+                && now.since(since) > control.settings.timing.stall_limit()
         });
         let flush_lsn = streaming(control, primary).get(&node).copied();
         control.allows_single_copy() && is_stalled && flush_lsn <= confirmed_lsn(primary, control)
@@ -162,8 +161,10 @@ impl SyncProgress {
         let is_single_copy = matches!(current, SyncConfig::SingleCopy { .. });
         self.note_connections(now, control, report, absent);
         let version = control.sync.version;
-        if control.sync.is_joint() && self.is_settled(control, &setting, report, rules) {
-            return Some(Command::SettleSync { epoch, version });
+        if control.sync.is_joint()
+            && let Some(command) = self.settle(control, current, report, rules)
+        {
+            return Some(command);
         }
         let connected = self.connected(now, control, &setting, report);
         // A primary that is not running has no standbys either, but that is not their fault.
@@ -225,7 +226,7 @@ impl SyncProgress {
     ) -> BTreeSet<NodeId> {
         let is_present = |node: &NodeId| {
             let missing = self.missing_since.get(node);
-            missing.is_none_or(|since| now.since(*since) <= drop_after(&control.settings.timing))
+            missing.is_none_or(|since| now.since(*since) <= control.settings.timing.stall_limit())
         };
         let present = current.standbys.iter().copied().filter(is_present);
         let caught_up =
@@ -246,40 +247,57 @@ impl SyncProgress {
         has_progressed && (stalls < 2 || now.since(*since) >= STEADY_AFTER)
     }
 
-    /// I3: whether the new standbys have every commit acknowledged under the old set. Enough of
-    /// them must have flushed all the WAL written before the new set took effect.
-    fn is_settled(
+    /// I3: drops the old set once the new standbys have every commit acknowledged under it. Enough
+    /// of them must have flushed all the WAL written before the new set took effect.
+    fn settle(
         &mut self,
         control: &ControlState,
-        new: &SyncStandbys,
+        target: &SyncConfig,
         report: &Report,
         rules: Rules,
-    ) -> bool {
+    ) -> Option<Command> {
         // The same set may have been used earlier, so ignore delayed reports from before this
         // change. (Both numbers are control state versions, unlike `sync.version`.)
         let is_outdated = report.version < control.sync.target_since;
         if is_outdated && rules.ignore_outdated_reports() {
-            return false;
+            return None;
         }
-        if report.sync != *new {
+        let new = target.setting();
+        if report.sync != new {
             self.pending = None;
-            return false;
+            return None;
         }
+        let (epoch, version) = (control.elected.epoch, control.sync.version);
+        let settled = Command::SettleSync { epoch, version };
         if !rules.settle_only_confirmed_wal() {
-            return true;
+            return Some(settled);
         }
-        let Some(position) = report.position else { return false };
-        let version = control.sync.version;
+        let position = report.position?;
+        let is_single_copy = matches!(target, SyncConfig::SingleCopy { .. });
         let required = match self.pending {
             Some((pending, required)) if pending == version => required,
+            // Unlike a flush LSN, the end of a commit is never in the middle of a record.
+            _ if is_single_copy => report.last_commit_lsn?,
             _ => position.flush_lsn,
         };
         self.pending = Some((version, required));
+        let end = WalPosition { flush_lsn: required, ..position };
+        if is_single_copy && control.known_wal.get(&report.node) < Some(&end) {
+            let known = [(report.node, end)].into();
+            return (position >= end).then_some(Command::NoteKnownWal { epoch, known });
+        }
         let confirmed = streaming(control, report)
             .into_iter()
             .filter(|(node, flush_lsn)| new.standbys.contains(node) && *flush_lsn >= required);
-        confirmed.count() >= new.confirmations as usize
+        (confirmed.count() >= new.confirmations as usize).then_some(settled)
     }
+}
+
+/// Whether a single copy would let clients commit. If the primary is cut off from them, it would
+/// only release the commits that were in flight, and the standby could then no longer replace it.
+/// A primary that receives no Raft entries would not even learn of the change.
+fn would_commit_alone(control: &ControlState, primary: &Report) -> bool {
+    !has_lost_clients(primary, &control.settings.timing) && primary.version >= control.version
 }
 
 /// Computes the desired set. If too few standbys are `connected` to provide the required

@@ -114,13 +114,13 @@ fn a_new_primary_without_standbys_may_be_silent_for_longer() {
         let control = with_primary(3, Mode::QuorumSync);
         let mut coordinator = leading(&ControlState::default());
         coordinator.on_control(control.clone().into(), at(2_000));
+        let last = 5_000 - silent_ms;
         if heard_once {
-            coordinator.on_report(standby_of_first(2, 10), at(2_500));
+            coordinator.on_report(standby_of_first(2, 10), at(last));
         }
         let mut primary = detached(1, 100);
         primary.detached = None;
         primary.leased = true;
-        let last = 5_000 - silent_ms;
         coordinator.on_report(primary, at(last));
         keep_reporting(&mut coordinator, &[detached(2, 100), detached(3, 100)], last, 4_990);
         ends_epoch(next_command(&mut coordinator, 5_000).as_ref())

@@ -6,7 +6,7 @@ use super::fixtures::*;
 use crate::control::{ClusterRequest, Command, ControlState, EndReason, FencingProof, Mode};
 use crate::ha::Report;
 use crate::ha::coordinator::{Alive, Decision, Election, ElectionBlocker, LostEpoch};
-use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, WalPosition};
+use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, WalPosition};
 use crate::rules::Rules;
 
 struct Given {
@@ -450,5 +450,41 @@ fn a_wait_for_a_member_with_no_failover_names_the_tag() {
     let blocker = given.decide().err();
     assert_eq!(blocker, Some(ElectionBlocker::AwaitingIneligible(NodeId(2))));
     given.control.members.get_mut(&NodeId(2)).unwrap().no_failover = false;
+    assert_eq!(given.elected().0, NodeId(2));
+}
+
+#[test]
+fn a_primary_that_has_stepped_down_is_succeeded_by_any_member_with_its_last_commit() {
+    let given = |last_commit: u64| {
+        let mut control = with_primary(3, Mode::Async);
+        let last_commit_lsn = Some(Lsn(last_commit));
+        let why = EndReason::CannotServe { why: "no login".into(), in_a_row: 1, last_commit_lsn };
+        do_it(&mut control, &Command::EndEpoch { epoch: Epoch(1), why, down: Default::default() });
+        let former = Report { detached: None, ..detached(1, 1 << 30) };
+        let mut given = Given::new(control, vec![former, detached(2, 100)]);
+        given.primary_position = Some(position(1, 1 << 30));
+        given.now_ms = 3_600_000;
+        given
+    };
+    assert_eq!(given(100).elected(), (NodeId(2), FencingProof::HandedOver));
+    assert_eq!(given(101).decide(), Err(ElectionBlocker::AwaitingOldPrimary(NodeId(1))));
+}
+
+#[test]
+fn a_former_primary_has_the_wal_of_the_cluster_only_up_to_the_next_timeline() {
+    let timeline_history = vec![origin(1, 1, 0), origin(3, 3, 500)];
+    let control = ControlState { timeline_history, ..ControlState::default() };
+    let has = |end, lsn| control.has_wal_up_to(end, Lsn(lsn));
+    assert!(has(position(1, 900), 500) && has(position(3, 600), 600));
+    assert!(!has(position(1, 900), 501) && !has(position(3, 600), 601));
+    assert!(!has(position(2, 900), 100), "an abandoned timeline may have branched off anywhere");
+}
+
+#[test]
+fn an_earlier_failure_counts_for_less_than_the_one_that_has_just_happened() {
+    let reports = vec![detached(1, 200), detached(2, 100)];
+    let mut given = Given::after_a_failure(3, Mode::Async, reports);
+    let lost = LostEpoch { at: at(0), would_fail_again: true };
+    given.failed = [1, 2].map(|node| (NodeId(node), lost)).into();
     assert_eq!(given.elected().0, NodeId(2));
 }

@@ -217,6 +217,8 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         is_replay_stalled: false,
         unrecorded_outage: None,
         idle_ms: 0,
+        last_commit_lsn: Some(Lsn(flush_lsn)),
+        port: Default::default(),
         stepped_down: None,
         receive_speed: None,
         replay_speed: None,

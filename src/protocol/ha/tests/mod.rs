@@ -4,6 +4,7 @@
 #![allow(clippy::type_complexity, reason = "test scripts are written as literal tables")]
 
 mod agent;
+mod cannot_serve;
 mod coordinator;
 mod election;
 mod failures;

@@ -6,7 +6,7 @@ use super::service::{cut, dead, healthy, login, outage_times, run};
 use crate::control::{ClusterEvent, ClusterRequest, Command, ControlState, Credential, Mode};
 use crate::ha::{FailedCheck, ReceiverReport, Report};
 use crate::ids::{CommandId, Epoch, Lsn, NodeId, UnixTime};
-use crate::postgres::{Check, CheckFailure};
+use crate::postgres::{Check, CheckFailure, PortActivity};
 use crate::rules::Rules;
 
 /// Makes these members run out of disk space after ten seconds.
@@ -79,10 +79,13 @@ fn a_one_way_fault_is_no_outage_while_clients_commit_every_few_seconds() {
         outage_times(run(without_failover(), |ms, reports| {
             cut(&[(2, 1), (3, 1)])(ms, reports);
             reports[0].idle_ms = ms % interval_ms;
+            // The probes are answered for as long as the clients can commit.
+            let silent_ms = if interval_ms == u64::MAX { ms.saturating_sub(1_000) } else { 0 };
+            reports[0].port = PortActivity { silent_ms, has_remote_clients: true };
         }))
     };
     assert!(outages(4_000).is_empty());
-    assert_eq!(outages(u64::MAX), [1_200]);
+    assert_eq!(outages(u64::MAX), [1_000]);
 }
 
 fn resumed(absent: &[u64]) -> Command {
@@ -111,6 +114,7 @@ fn a_new_raft_leader_does_not_end_an_outage_while_logins_still_fail() {
                 report.failed_checks.push(dead(login(1), 60_000));
             }
             report.idle_ms = 60_000;
+            report.port = PortActivity { silent_ms: 60_000, has_remote_clients: true };
             coordinator.on_report(report, at(ms));
             let command = coordinator.decide(at(ms)).map(|decision| decision.command);
             assert!(!matches!(command, Some(Command::WritesResumed { .. })), "at {ms} ms");

@@ -1,5 +1,4 @@
-//! Tests of replacing a primary that cannot serve clients, of outage recording, and of the
-//! forecast.
+//! Tests of outage recording and of the forecast.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use crate::ha::{
     ZoneLoss,
 };
 use crate::ids::{Epoch, Lsn, NodeId, Term, UnixTime, WalPosition};
-use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, ServerRole};
+use crate::postgres::{AttachedStandby, Check, CheckFailure, PortActivity, Process, ServerRole};
 use crate::rules::Rules;
 
 /// The reports of a healthy, idle cluster whose primary is n1.
@@ -46,7 +45,7 @@ fn unfit() -> FailedCheck {
     FailedCheck { check: Check::OwnLogin, failure, silent_ms: 0, was_answered: true }
 }
 
-fn refused(check: Check) -> FailedCheck {
+pub(super) fn refused(check: Check) -> FailedCheck {
     FailedCheck {
         check,
         failure: CheckFailure::Refused("too many clients".into()),
@@ -81,8 +80,11 @@ pub(super) fn run(
     commands
 }
 
-/// When the coordinator ends the epoch, or asks the primary to hand over.
-fn replaced_at(mut control: ControlState, change: impl Fn(u64, &mut [Report])) -> Option<u64> {
+/// When the coordinator asks the primary to step down.
+pub(super) fn replaced_at(
+    mut control: ControlState,
+    change: impl Fn(u64, &mut [Report]),
+) -> Option<u64> {
     do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
     let mut coordinator = leading(&control);
     (0..70_000).step_by(200).find(|&ms| {
@@ -95,9 +97,8 @@ fn replaced_at(mut control: ControlState, change: impl Fn(u64, &mut [Report])) -
         coordinator.on_heartbeat((request, Ask::Renewal(Epoch(1))), primary, reply.clone(), at(ms));
         let command = coordinator.decide(at(ms)).map(|decision| decision.command);
         coordinator.on_confirmed(request, Some(coordinator.term), &mut reply, at(ms));
-        let is_ended = matches!(command, Some(Command::EndEpoch { .. }));
-        assert!(!is_ended || control.sync.relies_on_standbys(), "async commits would be lost");
-        is_ended || reply.step_down.is_some()
+        assert!(!matches!(command, Some(Command::EndEpoch { .. })), "it has to step down first");
+        reply.step_down.is_some()
     })
 }
 
@@ -120,29 +121,8 @@ pub(super) fn cut(links: &[(usize, u64)]) -> impl Fn(u64, &mut [Report]) {
         for (from, to) in links {
             reports[from - 1].failed_checks.push(dead(login(*to), ms - 1_000));
         }
+        reports[0].idle_ms = ms - 1_000;
     }
-}
-
-#[test]
-fn a_primary_is_replaced_if_nobody_reaches_it_and_somebody_reaches_a_standby() {
-    let control = || with_primary(3, Mode::QuorumSync);
-    assert_eq!(replaced_at(control(), cut(&[(2, 1), (3, 1)])), Some(16_000));
-    assert_eq!(replaced_at(control(), cut(&[(2, 1)])), None, "one broken link");
-    let all = [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)];
-    assert_eq!(replaced_at(control(), cut(&all)), None, "the standbys have the same trouble");
-    let mut paused = control();
-    paused.settings.paused = true;
-    assert_eq!(replaced_at(paused, cut(&[(2, 1), (3, 1)])), None);
-}
-
-#[test]
-fn the_end_of_a_fault_of_all_members_causes_no_failover() {
-    let change = |ms, reports: &mut [Report]| match ms {
-        ..30_000 => cut(&[(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)])(ms, reports),
-        30_000..34_000 => cut(&[(2, 1), (3, 1)])(ms, reports),
-        _ => {}
-    };
-    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), None);
 }
 
 #[test]
@@ -181,48 +161,6 @@ fn an_ongoing_outage_is_backdated_only_if_the_previous_raft_leader_saw_it_just_b
 }
 
 #[test]
-fn a_refusal_is_a_sign_of_life() {
-    let change = |_, reports: &mut [Report]| {
-        reports[0].failed_checks = vec![refused(Check::OwnLogin), refused(Check::Disk)];
-        reports[1].failed_checks.push(refused(login(1)));
-        reports[2].failed_checks.push(refused(login(1)));
-    };
-    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), None);
-}
-
-#[test]
-fn each_primary_in_a_row_that_cannot_serve_doubles_the_wait() {
-    let hangs = |ms, reports: &mut [Report]| reports[0].failed_checks.push(dead(Check::Disk, ms));
-    for (before, expected) in [(0, Some(15_000)), (1, Some(30_000)), (2, Some(60_000)), (99, None)]
-    {
-        let control = ControlState { unserved_epochs: before, ..with_primary(3, Mode::Async) };
-        assert_eq!(replaced_at(control, hangs), expected);
-    }
-}
-
-#[test]
-fn commits_that_wait_replace_the_primary_only_if_they_make_no_progress() {
-    let waits = |step: u64| {
-        move |ms: u64, reports: &mut [Report]| {
-            reports[0].waits_for_wal_disk = true;
-            reports[0].position = Some(position(1, 100 + ms / step));
-        }
-    };
-    assert_eq!(replaced_at(with_primary(3, Mode::Async), waits(4_000)), None, "slow syncs");
-    assert_eq!(replaced_at(with_primary(3, Mode::Async), waits(u64::MAX)), Some(15_000));
-}
-
-#[test]
-fn a_primary_stays_if_its_commits_wait_for_standbys_that_are_down() {
-    let change = |_, reports: &mut [Report]| {
-        reports[0].attached_standbys.clear();
-        reports[1].process = Process::Down { clean: false };
-        reports[2].process = Process::Starting;
-    };
-    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), None);
-}
-
-#[test]
 fn an_outage_without_a_failover_is_recorded_from_its_beginning_to_its_end() {
     let outage = |until: u64| {
         let commands = run(with_primary(3, Mode::QuorumSync), |ms, reports| {
@@ -253,6 +191,7 @@ fn the_silence_of_a_primary_is_an_outage_also_while_failover_is_paused() {
 fn commit_with_a_gap(ms: u64, reports: &mut [Report]) {
     reports[0].idle_ms = if (1_000..30_000).contains(&ms) { ms - 1_000 } else { 0 };
     reports[0].position = Some(position(1, 100 + ms));
+    reports[0].port = PortActivity { silent_ms: reports[0].idle_ms, has_remote_clients: true };
 }
 
 #[test]
@@ -261,61 +200,13 @@ fn a_primary_without_logins_and_commits_has_an_outage_even_if_it_is_not_replaced
         let mut control = with_primary(3, Mode::Async);
         control.settings.paused = true;
         outage_times(run(control, |ms, reports| {
-            commit_with_a_gap(ms, reports);
             cut(links)(ms, reports);
+            commit_with_a_gap(ms, reports);
         }))
     };
-    assert_eq!(outage(&[(2, 1), (3, 1)]), [1_200, 30_000]);
-    assert_eq!(outage(&[(1, 2), (1, 3), (2, 1), (3, 1)]), [1_200, 30_000]);
+    assert_eq!(outage(&[(2, 1), (3, 1)]), [1_000, 30_000]);
+    assert_eq!(outage(&[(1, 2), (1, 3), (2, 1), (3, 1)]), [1_000, 30_000]);
     assert_eq!(outage(&[(2, 1)]), [0; 0], "one broken link");
-}
-
-#[test]
-fn an_unreachable_async_primary_stays_only_while_clients_can_reach_its_port() {
-    let replaced = |has_clients: bool, is_forwarded: bool| {
-        replaced_at(with_primary(3, Mode::Async), move |ms, reports| {
-            cut(&[(2, 1), (3, 1)])(ms, reports);
-            if !has_clients {
-                commit_with_a_gap(ms, reports);
-            }
-            let upstream = NodeId(1);
-            reports[1].receiver =
-                Some(ReceiverReport { upstream, epoch: Epoch(1), silent_ms: 0, is_forwarded });
-        })
-    };
-    assert_eq!(replaced(true, true), None);
-    assert_eq!(replaced(false, true), Some(16_000), "autovacuum is not a client");
-    assert_eq!(replaced(true, false), Some(16_000), "only existing connections still work");
-}
-
-#[test]
-fn an_idle_async_primary_hands_over_once_if_no_member_can_reach_any_other() {
-    let replaced = |unserved_epochs| {
-        let control = ControlState { unserved_epochs, ..with_primary(3, Mode::Async) };
-        replaced_at(control, |ms, reports| {
-            cut(&[(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)])(ms, reports);
-            reports[0].idle_ms = ms;
-        })
-    };
-    assert_eq!([0, 1].map(replaced), [Some(16_000), None]);
-}
-
-#[test]
-fn an_unreachable_primary_first_brings_a_restarted_standby_up_to_date() {
-    let change = |ms, reports: &mut [Report]| {
-        cut(&[(2, 1), (3, 1)])(ms, reports);
-        reports[2].has_caught_up = ms >= 20_000;
-    };
-    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), Some(20_000));
-}
-
-#[test]
-fn a_primary_that_cannot_open_is_replaced_although_it_writes_wal() {
-    let change = |ms, reports: &mut [Report]| {
-        reports[0].accepts_clients = false;
-        reports[0].position = Some(position(1, 100 + ms));
-    };
-    assert_eq!(replaced_at(with_primary(3, Mode::Async), change), Some(15_000));
 }
 
 #[test]
@@ -409,7 +300,7 @@ fn the_forecast_counts_an_unreachable_standby_whose_wal_the_election_needs() {
     unreachable(&mut reports);
     let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
     assert!(matches!(forecaster.forecast(&control.voters()), Forecast::Blockers(_)));
-    assert_eq!(blockers(3, Mode::Async, unreachable), "");
+    assert!(blockers(3, Mode::Async, unreachable).starts_with("n2: no other member can log in"));
     assert_eq!(blockers(5, Mode::QuorumSync, unreachable), "");
 }
 

@@ -169,6 +169,14 @@ impl Fabric {
         lock(&self.0.state).links.get(&(from, to)).is_some_and(|link| link.refuses(port))
     }
 
+    /// Whether a connection from `from` to this port of `to` would work in both directions.
+    #[must_use]
+    pub fn connects(&self, from: Endpoint, to: Endpoint, port: Port) -> bool {
+        !self.is_blocked(from, to, port)
+            && !self.blocks(Route::reply(to, from, Some(port)))
+            && !self.refuses(from, to, port)
+    }
+
     fn blocks(&self, route: Route) -> bool {
         let state = lock(&self.0.state);
         let link = state.links.get(&(route.from, route.to));

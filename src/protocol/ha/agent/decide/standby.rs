@@ -60,7 +60,27 @@ impl Situation<'_> {
             Relation::Unknown if rewinds_unseen => Repair::Rewind,
             Relation::Unknown => return self.start_standby(primary),
         };
+        if repair == Repair::Rewind
+            && agent.checks.cannot_reach(&primary)
+            && cx.rules.keep_running_until_rewind()
+        {
+            return self.await_source_of_rewind(&primary);
+        }
         self.replace_directory(state, repair, primary)
+    }
+
+    /// A rewind needs the primary's PostgreSQL port. Until that can be reached, the server keeps
+    /// running, because this member may have every commit and be needed as the next primary.
+    fn await_source_of_rewind(&self, primary: &Upstream) -> NextStep {
+        let step = self.detach_or_recover();
+        if !matches!(step, NextStep::Nothing) {
+            return step;
+        }
+        NextStep::NeedsOperator(diagnostic!(
+            "this member has to be rewound, but cannot reach the PostgreSQL port of {}; check the \
+             firewall",
+            primary.node
+        ))
     }
 
     /// The elected member's WAL does not change until it is promoted. A standby that is not ahead
@@ -106,12 +126,12 @@ impl Situation<'_> {
     }
 
     fn follow(&self, upstream: Upstream) -> NextStep {
-        let upstream = self.by_working_route(upstream);
+        let route = self.by_working_route(upstream.clone());
         match self.seen.process {
             Process::Down { .. } => self.start_standby(upstream),
             Process::Starting | Process::Stopping | Process::Hung => OBSERVE_LATER,
-            Process::Up if self.is_configured(&upstream) => NextStep::Nothing,
-            Process::Up => NextStep::Run(Operation::Follow(upstream)),
+            Process::Up if self.is_configured(&route) => NextStep::Nothing,
+            Process::Up => NextStep::Run(Operation::Follow(route)),
         }
     }
 

@@ -1,4 +1,4 @@
-//! I14: a graceful step-down, by which an `async` primary that cannot serve clients is replaced.
+//! I14: a graceful step-down, by which a primary that cannot serve clients is replaced.
 //!
 //! The primary stops committing, and waits until a standby has the last commit before it ends the
 //! epoch. Unlike a switchover, this needs no checkpoint, no shutdown and no write to disk, any of
@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::control::EndReason;
-use crate::ids::{Lsn, Moment, WalPosition};
+use crate::ids::{Lsn, Moment};
 use crate::postgres::{CheckFailure, Observation, PostgresError};
 
 use crate::ha::action::Action;
@@ -26,8 +26,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(crate) struct GracefulStepDown {
     why: EndReason,
-    /// The end of the last acknowledged commit; `None` until commits are known to have stopped.
-    wal_end: Option<WalPosition>,
     /// How much WAL the most advanced candidate has.
     received: Option<Lsn>,
     progressed_at: Moment,
@@ -44,7 +42,6 @@ impl Agent {
         cx.warn(format!("refusing commits in order to hand over to a standby: {why}"));
         primary.step_down = Some(GracefulStepDown {
             why,
-            wal_end: None,
             received: None,
             progressed_at: cx.now,
             is_finished: false,
@@ -63,23 +60,25 @@ impl Agent {
         let is_definite = self.retry.failures >= OPEN_ATTEMPTS && !why.outcome_unknown();
         let is_allowed = control.primary_is_promoted() && !control.settings.paused;
         if is_definite && has_successor && is_allowed && control.unserved_epochs == 0 {
-            let why = "PostgreSQL could not be opened to clients".into();
-            self.begin_step_down(EndReason::CannotServe { why, in_a_row: 1, wal_end: None }, cx);
+            self.begin_step_down(cannot_serve("PostgreSQL could not be opened to clients"), cx);
         }
     }
 
     /// Called after each observation. Steps down once there is nothing more to wait for.
     pub(crate) fn continue_step_down(&mut self, cx: &mut Context) {
+        let has_stopped = self.postgres.last().is_some_and(|seen| seen.has_stopped_commits);
+        if has_stopped && self.newest_epoch() == Some(cx.epoch()) {
+            // This has an effect only if the node has restarted in the middle of a step-down.
+            self.begin_step_down(cannot_serve("it had already begun to step down"), cx);
+        }
         let RoleState::Primary(primary) = &mut self.state else { return };
         let Some(step_down) = primary.step_down.as_mut().filter(|it| !it.is_finished) else {
             return;
         };
         cx.review_agent_at(cx.now + POLL_INTERVAL);
-        let Some(seen) = self.postgres.current() else { return };
-        let Some((position, flush_lsn)) = seen.position().zip(seen.final_commit_lsn) else {
+        let Some(seen) = self.postgres.current().filter(|seen| seen.has_stopped_commits) else {
             return;
         };
-        let end = *step_down.wal_end.get_or_insert(WalPosition { flush_lsn, ..position });
         let standbys = seen.attached_standbys.iter();
         let candidates =
             standbys.filter(|it| it.epoch == cx.epoch() && cx.control.is_candidate(it.node));
@@ -88,14 +87,17 @@ impl Agent {
             step_down.received = received;
             step_down.progressed_at = cx.now;
         }
-        let is_complete = received >= Some(end.flush_lsn);
-        if !is_complete && cx.now.since(step_down.progressed_at) < STALL_LIMIT {
+        let is_complete = received >= seen.last_commit_lsn;
+        let is_sending = received.is_some() && cx.now.since(step_down.progressed_at) < STALL_LIMIT;
+        if !is_complete && is_sending {
             return;
         }
         // If a broken disk is holding back the rest, this member would not recover either.
         let is_unreadable = matches!(self.checks.disk_failure(), Some(CheckFailure::Dead(_)));
-        if let EndReason::CannotServe { wal_end, .. } = &mut step_down.why {
-            *wal_end = (is_complete || !is_unreadable).then_some(end);
+        if let EndReason::CannotServe { last_commit_lsn, .. } = &mut step_down.why
+            && (is_complete || !is_unreadable)
+        {
+            *last_commit_lsn = seen.last_commit_lsn;
         }
         step_down.is_finished = true;
         self.send_heartbeat(cx);
@@ -106,4 +108,8 @@ impl Agent {
         let step_down = self.state.primary()?.step_down.as_ref()?;
         step_down.is_finished.then(|| step_down.why.clone())
     }
+}
+
+fn cannot_serve(why: &str) -> EndReason {
+    EndReason::CannotServe { why: why.into(), in_a_row: 1, last_commit_lsn: None }
 }

@@ -1,5 +1,5 @@
-//! Periodic disk and login checks, which each member runs while PostgreSQL is up. The member writes
-//! and syncs a file, and logs in to both its own server and the other members' servers.
+//! Periodic disk and login checks. Each member logs in to the other members' servers. While its own
+//! server is up, it also logs in to that one, and writes and syncs a file.
 //!
 //! The agent only reports failures. The coordinator interprets them (`coordinator::alive`), because
 //! it takes reports from several members to distinguish a dead server from a broken network link.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::control::Timing;
 use crate::diagnostic::Audience;
 use crate::ids::{Moment, millis};
-use crate::postgres::{Check, CheckFailure, Process, Upstream};
+use crate::postgres::{Check, CheckFailure, KEEPALIVE, Process, Upstream};
 
 use crate::ha::action::Action;
 use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
@@ -18,7 +18,11 @@ use crate::ha::context::Context;
 use crate::ha::event::IdentityStatus;
 use crate::ha::report::FailedCheck;
 
-/// The timing of the checks. All three values shrink when `unresponsive_ms` is lowered, so that
+/// A standby that has heard nothing from its upstream for this long repeats its logins to the other
+/// members without delay. They show whether the port is blocked, and on which servers.
+const HURRY_AFTER: Duration = KEEPALIVE.saturating_mul(2);
+
+/// The timing of the checks. All values shrink when `unresponsive_ms` is lowered, so that
 /// several attempts fit within that timeout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CheckPace {
@@ -28,12 +32,14 @@ pub(crate) struct CheckPace {
     retry: Duration,
     /// How long one attempt may take.
     limit: Duration,
+    /// How long a login to another member may take. No disk has to respond within this time.
+    login_limit: Duration,
 }
 
 impl CheckPace {
     pub(crate) fn of(timing: &Timing) -> Self {
         let span = Duration::from_millis(timing.unresponsive_ms).min(Duration::from_secs(15));
-        Self { interval: span / 3, retry: span / 15, limit: span / 4 }
+        Self { interval: span / 3, retry: span / 15, limit: span / 4, login_limit: span / 5 }
     }
 
     /// Once a fault has cleared, the checks should pass again within this time.
@@ -101,7 +107,8 @@ impl Agent {
     pub(crate) fn start_checks(&mut self, cx: &mut Context) {
         let wanted = self.wanted_checks(cx);
         let now = cx.now;
-        let limit = CheckPace::of(cx.timing()).limit;
+        let pace = CheckPace::of(cx.timing());
+        let has_lost_stream = self.has_just_lost_stream(cx);
         let is_failover = !cx.control.primary_is_promoted();
         let postponed = if is_failover { FAILOVER_POSTPONES } else { Duration::ZERO };
         let checks = &mut self.checks.0;
@@ -110,23 +117,36 @@ impl Agent {
             let first =
                 CheckState { due: Some(now), alive_at: now, was_answered: false, failure: None };
             let state = checks.entry(check.clone()).or_insert(first);
-            if state.due.take_if(|due| *due + postponed <= now).is_some() {
+            let is_login = matches!(check, Check::Login(..));
+            let is_urgent = is_login && has_lost_stream && now.since(state.alive_at) >= HURRY_AFTER;
+            if state.due.take_if(|due| is_urgent || *due + postponed <= now).is_some() {
+                let limit = if is_login { pace.login_limit } else { pace.limit };
                 cx.actions.push(Action::Check { check, limit });
             }
         }
     }
 
+    fn has_just_lost_stream(&self, cx: &Context) -> bool {
+        let silence = cx.now.since(self.leader.stream_heard_at);
+        self.state.standby().is_some()
+            && cx.control.primary_is_promoted()
+            && self.postgres.is(Process::Up)
+            && (HURRY_AFTER..cx.timing().unresponsive()).contains(&silence)
+    }
+
     fn wanted_checks(&self, cx: &Context) -> Vec<Check> {
-        let is_up = self.postgres.last().is_some_and(|seen| {
-            seen.process == Process::Up && seen.system_id == cx.control.system_id
-        });
-        if !is_up || self.identity == IdentityStatus::Removed {
+        let system_id = self.postgres.last().and_then(|seen| seen.system_id);
+        let has_database = system_id.is_some() && system_id == cx.control.system_id;
+        if !has_database || self.identity == IdentityStatus::Removed {
             return Vec::new();
         }
         // Non-voting members take no part in a failover, so logins to and from them are not
         // checked.
         let matters = |node| cx.control.keeps_data(node) && !cx.control.has_no_vote(node);
-        let mut checks = vec![Check::Disk, Check::OwnLogin];
+        let mut checks = Vec::new();
+        if self.postgres.is(Process::Up) {
+            checks.extend([Check::Disk, Check::OwnLogin]);
+        }
         for (&node, member) in &cx.control.members {
             if node != cx.me && matters(cx.me) && matters(node) {
                 checks.push(Check::Login(node, member.postgres.clone()));

@@ -1,7 +1,7 @@
 //! I4: unless all commits were synchronous, the new primary may be at most `max_lag_bytes` behind
 //! the former one.
 
-use crate::control::{ControlState, EndReason};
+use crate::control::ControlState;
 use crate::ids::{Epoch, NodeId, WalPosition};
 use crate::postgres::TimelineOrigin;
 use crate::rules::Rules;
@@ -10,23 +10,16 @@ use super::{Election, ElectionBlocker};
 use crate::ha::report::Report;
 
 impl Election<'_> {
-    /// I14: after a graceful step-down, the successor must have all of the former primary's
-    /// commits. This applies for as long as the former primary may recover, and then take over
-    /// again itself.
+    /// I14: rejects a candidate that lacks the last commit of a primary that has stepped down. The
+    /// former primary can then restart and take over again itself.
     pub(super) fn check_step_down(&self, best: NodeId) -> Result<(), ElectionBlocker> {
-        let elected = &self.control.elected;
-        let Some(EndReason::CannotServe { wal_end, .. }) = &elected.end_reason else {
-            return Ok(());
-        };
-        let may_recover =
-            |former: &NodeId| self.alive.contains(*former) && !self.has_waited_enough_for(*former);
-        let has_all = self.positions.get(&best).is_some_and(|own| own >= wal_end);
-        match elected.last_primary.filter(may_recover) {
-            Some(former) if !has_all && former != best && self.control.switchover.is_none() => {
-                Err(ElectionBlocker::AwaitingOldPrimary(former))
-            }
-            Some(_) | None => Ok(()),
+        let control = self.control;
+        let Some(former) = control.elected.last_primary else { return Ok(()) };
+        let is_protected = control.handed_over_lsn().is_some() && control.switchover.is_none();
+        if is_protected && former != best && self.may_recover(former) {
+            return Err(ElectionBlocker::AwaitingOldPrimary(former));
         }
+        Ok(())
     }
 
     /// Rejects a candidate that is too far behind, unless an operator has accepted the data loss.

@@ -13,12 +13,14 @@
 //!    except for the last primary. A forced failover to a named member considers only that member.
 //! 5. The candidate with the highest `Rank` is chosen. WAL position is compared first (`rank`).
 //! 6. `Election::choose` rejects that candidate, without falling back to the runner-up, if
+//!    * failover is paused;
 //!    * the former primary may still acknowledge commits, or the reports do not prove that the
 //!      candidate has every confirmed commit (`control::evidence`);
-//!    * failover is paused;
-//!    * it lacks WAL that the former primary has handed over (`lag`);
+//!    * it lacks the last commit of a former primary that has stepped down (`lag`);
 //!    * more than `max_lag_bytes` of WAL would be lost (`lag`); or
 //!    * the proof relies on a restarted member while other members may still report (`waits`).
+//!
+//!    A candidate that has that last commit needs no other evidence.
 //!
 //! Whenever the election cannot proceed, it returns an [`ElectionBlocker`] for `status` to display.
 
@@ -101,8 +103,8 @@ impl Election<'_> {
         self.await_primary_of_switchover()?;
         self.await_last_primary()?;
         self.back_off()?;
-        // Try without the members that are likely to fail, and then without those that have failed.
-        for is_avoided in [Self::is_likely_to_fail, Self::has_failed] {
+        // Leave out fewer members at each attempt. The one that has just failed is the last resort.
+        for is_avoided in [Self::is_likely_to_fail, Self::has_failed, Self::has_just_failed] {
             let mut others = self.positions.clone();
             others.retain(|node, _| !(is_avoided(self, *node) && self.may_leave_out(*node)));
             if others.len() == self.positions.len() {
@@ -125,9 +127,12 @@ impl Election<'_> {
         let primary = self.best(&positions)?;
         let proof = self.fencing_proof(primary, &positions)?;
         self.check_pause(primary)?;
-        self.check_step_down(primary)?;
-        self.check_lag(primary)?;
-        let absent = self.await_members(primary)?;
+        let mut absent = BTreeSet::new();
+        if proof != FencingProof::HandedOver {
+            self.check_step_down(primary)?;
+            self.check_lag(primary)?;
+            absent = self.await_members(primary)?;
+        }
         let reason = Some(self.explain(primary, &positions, &proof));
         Ok(Decision { command: self.elect(primary, positions, proof, absent), reason })
     }
@@ -145,11 +150,14 @@ impl Election<'_> {
         self.failed.get(&node).is_some_and(|lost| lost.would_fail_again)
     }
 
+    fn has_just_failed(&self, node: NodeId) -> bool {
+        self.has_failed(node) && self.control.elected.last_primary == Some(node)
+    }
+
     fn is_likely_to_fail(&self, node: NodeId) -> bool {
-        // Failed logins do not count against an async primary that was shut down or is restarting.
-        // It was not deposed because of them, and it may have commits that no standby has received.
-        let exempt = [self.primary_of_async_switchover(), self.restarting_async_primary()];
-        self.has_failed(node) || (self.alive.is_unresponsive(node) && !exempt.contains(&Some(node)))
+        // Logins to a primary that is restarting were bound to fail until a moment ago.
+        let is_restarting = self.restarting() == Some(node);
+        self.has_failed(node) || (self.alive.should_pass_over(node, self.rules) && !is_restarting)
     }
 
     /// L4, L5: finds a proof that the former primary can no longer acknowledge commits.
@@ -166,7 +174,9 @@ impl Election<'_> {
         // A member never reports itself as detached while it is still running as a primary.
         let has_stopped = |last| positions.get(&last).is_some_and(Option::is_some);
         let lease_runs = self.now < self.leases_end;
-        let proof = if self.control.elected.last_primary.is_some_and(has_stopped) {
+        let proof = if missing(&FencingProof::HandedOver).is_none() {
+            FencingProof::HandedOver
+        } else if self.control.elected.last_primary.is_some_and(has_stopped) {
             FencingProof::PrimaryStopped
         } else if !self.is_forced()
             && (lease_runs || missing(&FencingProof::StandbysDetached).is_none())
@@ -270,15 +280,6 @@ impl Election<'_> {
         let elected = &self.control.elected;
         let has_crashed = elected.end_reason == Some(EndReason::PostgresStopped);
         if has_crashed || elected.shut_down_at.is_some() { elected.last_primary } else { None }
-    }
-
-    /// Returns the restarting primary if its commits did not have to wait for a standby.
-    fn restarting_async_primary(&self) -> Option<NodeId> {
-        let is_async = !self.control.sync.relies_on_standbys();
-        if !is_async || !self.rules.reelect_restarted_async_primary() {
-            return None;
-        }
-        self.restarting()
     }
 }
 

@@ -126,6 +126,7 @@ impl Election<'_> {
                 FencingProof::StandbysDetached => "its synchronous standbys no longer follow it",
                 FencingProof::LeaseExpired => "its lease has expired",
                 FencingProof::PrimaryStopped => "its PostgreSQL server has stopped",
+                FencingProof::HandedOver => "it has stepped down",
             };
             reasons.push(format!(
                 "the former primary, {last}, cannot acknowledge commits because {why}"

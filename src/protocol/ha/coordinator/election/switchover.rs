@@ -47,7 +47,7 @@ impl Election<'_> {
 
     /// Returns the outgoing primary if it may have acknowledged commits that never reached a
     /// standby. This applies only to switchovers.
-    pub(super) fn primary_of_async_switchover(&self) -> Option<NodeId> {
+    fn primary_of_async_switchover(&self) -> Option<NodeId> {
         let control = self.control;
         let is_needed = if control.switchover.is_some() {
             // An operator who runs `pg_replica failover` has chosen not to wait.
@@ -73,10 +73,15 @@ impl Election<'_> {
         if self.positions.contains_key(&old) || !self.rules.await_primary_of_switchover() {
             return Ok(());
         }
-        let is_recovering = self.alive.get(old).is_some_and(|report| report.blocker().is_none());
-        if is_recovering || !self.has_waited_enough_for(old) {
+        if self.may_recover(old) {
             return Err(ElectionBlocker::AwaitingOldPrimary(old));
         }
         Ok(())
+    }
+
+    /// Whether a former primary is worth waiting for, because it has commits that no standby has.
+    pub(super) fn may_recover(&self, former: NodeId) -> bool {
+        let is_recovering = self.alive.get(former).is_some_and(|report| report.blocker().is_none());
+        is_recovering || !self.has_waited_enough_for(former)
     }
 }

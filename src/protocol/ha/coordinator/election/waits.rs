@@ -149,9 +149,12 @@ impl Election<'_> {
         }
         let has_successor = self.has_successor();
         let grace = if has_successor { REPORT_GRACE } else { SUCCESSOR_GRACE };
+        // A member that has just failed is elected only if the others cannot be, so it can wait.
         // Until there is a successor, wait for unresponsive members as well, because a new Raft
         // leader may not have received their reports yet.
-        self.await_late_reports(grace, |node| self.alive.contains(node) || !has_successor)
+        self.await_late_reports(grace, |node| {
+            (self.alive.contains(node) && !self.has_just_failed(node)) || !has_successor
+        })
     }
 
     /// Waits up to `grace` for the expected candidates to report their WAL positions.
@@ -204,7 +207,9 @@ impl Election<'_> {
 
     fn why_awaited(&self, node: NodeId, primary: NodeId) -> Option<Awaited> {
         let control = self.control;
-        if control.has_no_vote(node) && !control.is_in_sync_sets(node) {
+        let is_left_behind = control.sync.settled_single_copy().is_some_and(|it| it != node)
+            && self.rules.await_no_standby_of_single_copy();
+        if is_left_behind || (control.has_no_vote(node) && !control.is_in_sync_sets(node)) {
             // No commit depends on this member's confirmation.
             return None;
         }

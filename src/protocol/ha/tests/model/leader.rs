@@ -41,6 +41,7 @@ impl PrimaryReport {
             version: self.version,
             role: ServerRole::Primary,
             position: Some(self.end),
+            last_commit_lsn: Some(self.end.flush_lsn),
             detached: None,
             attached_standbys: standbys.collect(),
             sync: self.sync.clone(),
