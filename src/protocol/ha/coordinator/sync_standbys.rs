@@ -267,7 +267,8 @@ impl SyncProgress {
             self.pending = None;
             return None;
         }
-        let (epoch, version) = (control.elected.epoch, control.sync.version);
+        let epoch = control.elected.epoch;
+        let version = control.sync.version;
         let settled = Command::SettleSync { epoch, version };
         if !rules.settle_only_confirmed_wal() {
             return Some(settled);
