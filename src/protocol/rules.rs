@@ -144,6 +144,10 @@ rules! {
     wait_for_paused_server: KillPausedServerAtOnce,
     /// I15: the primary's silence counts only while a majority is reporting.
     discount_time_without_majority: CountTimeWithoutMajority,
+    /// I15: that includes any gap in the reports that could make the primary look silent.
+    discount_short_gaps: CountShortPause,
+    /// I15: a guard that hangs is still told when its deadline no longer applies.
+    keep_room_for_disarm: DropDisarm,
     /// I15: a WAL receiver stays connected however long one message takes.
     wait_for_slow_wal_message: TimeOutSlowMessage,
     /// I15: heartbeats do not pile up on a slow link.
@@ -320,6 +324,8 @@ rules! {
     confirm_refusal_with_all_standbys: TrustOneRefusal,
     /// I13: the Raft leader steps aside if another voter has better links.
     lead_only_with_best_links: KeepCutOffLeader,
+    /// I13: a Raft leader without reports steps aside even if none of its pings is answered.
+    step_aside_without_links: LeadWithoutLinks,
     /// I13: Raft waits for a response for as long as it waits for a heartbeat.
     allow_for_distant_members: ExpectQuickResponses,
     /// I13: a leader whose distant followers never respond together restarts their heartbeats.
@@ -392,6 +398,12 @@ rules! {
     /// If a member rejects a leader's entries because their format level is too new, it also
     /// rejects that leader's heartbeats.
     leave_leader_of_later_level: FollowLeaderOfLaterLevel,
+    /// R1: the forecast includes the time that the voters need for writes to their Raft stores.
+    time_raft_writes: IgnoreSlowStateDisk,
+    /// R7: an outage is never dated before a commit that a standby has confirmed.
+    date_outage_after_confirmation: BackdateOutagePastCommit,
+    /// R7: a new Raft leader extends its own measurement of an outage by that of its predecessor.
+    extend_inherited_outage: ForgetInheritedOutage,
     /// I12: before retrying a request, a router checks whether the first attempt committed
     /// anything.
     ask_what_was_committed: RepeatWithoutAsking,

@@ -215,6 +215,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         awaited_voters: [].into(),
         untrusted: [].into(),
         links: [].into(),
+        raft_write_ms: 0,
         primary_heard_ms: None,
         written_history: Default::default(),
     }

@@ -9,7 +9,7 @@ use pg_replica_protocol::control::{Applied, Command};
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::{Action, Ask, Event, HeartbeatReply, Report, RequestId};
 use pg_replica_protocol::health::{Finding, HealthCode};
-use pg_replica_protocol::ids::{ActionId, Moment, NodeId, UnixTime};
+use pg_replica_protocol::ids::{ActionId, Moment, NodeId, UnixTime, millis};
 use pg_replica_protocol::postgres::{Outcome, PostgresError};
 
 use crate::env::{Clock, Postgres, ReplyTo};
@@ -102,6 +102,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         report.wall_clock = Some(UnixTime(self.context.env.clock().wall_ms()));
         report.untrusted = self.context.forced_quorums.untrusted(sent);
         report.links = self.context.links.states(self.context.config.round_trip_limit());
+        report.raft_write_ms = millis(self.context.raft.store().write_time());
         report.release.clone_from(&self.context.config.release);
         report.zone.clone_from(&self.context.config.zone);
         self.context.observer.complete(&mut report, sent);
@@ -135,13 +136,17 @@ impl<E: NodeEnv> NodeLoop<E> {
     }
 
     fn queue_guard_command(&self, command: GuardCommand) {
-        if let Err(rejected) = self.guard_commands.try_send(command)
-            && let GuardCommand::Arm { id, lease, .. } = rejected.into_inner()
+        // The last place is kept for `Disarm`. If that were dropped while the guard hangs, the
+        // guard would later kill a standby.
+        let reserved = usize::from(self.context.config.rules.keep_room_for_disarm());
+        if let GuardCommand::Arm { id, lease, .. } = command
+            && self.guard_commands.capacity() <= reserved
         {
-            // The guard's queue is full. The lease must not be used, because the guard would not
-            // enforce its deadline.
+            // The lease must not be used, because the guard would not enforce its deadline.
             self.context.post_event(Event::GuardArmed { id, lease, ok: false });
+            return;
         }
+        drop(self.guard_commands.try_send(command));
     }
 }
 

@@ -46,7 +46,7 @@ pub enum Accuracy {
     #[default]
     #[serde(rename = "measured")]
     Measured,
-    /// The outage may have begun earlier, because the members that saw its start have restarted.
+    /// The outage may have begun earlier, because no remaining member saw its start.
     #[serde(rename = "at least")]
     AtLeast,
     /// The outage may have begun later. The primary may have kept committing without the other

@@ -219,6 +219,8 @@ pub struct Report {
     pub untrusted: BTreeSet<NodeId>,
     /// This member's links to the members that it has pinged so far.
     pub links: BTreeMap<NodeId, LinkState>,
+    /// How long a durable write to the Raft store takes; zero if that is unknown.
+    pub raft_write_ms: u64,
     /// Whether both the node and PostgreSQL are about to shut down.
     pub leaving: bool,
     /// The zone in the member's configuration.

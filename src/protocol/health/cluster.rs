@@ -75,6 +75,10 @@ fn writes_on(primary: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     if let Some(full) = report.full_volume() {
         return Some(HealthCode::PrimaryDiskFull.on(primary, full.to_string()));
     }
+    if !report.observed && view.control.primary_is_promoted() {
+        let why = "its node has just started, and has yet to observe PostgreSQL";
+        return Some(HealthCode::PrimaryUnresponsive.on(primary, why));
+    }
     let forecaster = view.forecaster();
     if let Some(why) = forecaster.why_no_commits(report).or_else(|| view.write_blocker.clone()) {
         return Some(HealthCode::CommitsBlocked.on(primary, why));

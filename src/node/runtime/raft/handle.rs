@@ -139,6 +139,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let release = config.release.clone();
         let owner = StoreOwner { node, cluster, release, new_store_id };
         let (store, stored) = Store::open(env.disk(), owner, rules).await?;
+        let store = store.timed_by(env.clock().clone());
         let present = stored.control.elected.epoch;
         // No lease can have been promised before the first election.
         let had_leases = present > Epoch::default();

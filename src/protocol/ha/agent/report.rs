@@ -89,6 +89,7 @@ impl Agent {
             awaited_voters: BTreeSet::new(),
             untrusted: BTreeSet::new(),
             links: BTreeMap::new(),
+            raft_write_ms: 0,
             leaving: false,
             zone: None,
             started_at: UnixTime::default(),

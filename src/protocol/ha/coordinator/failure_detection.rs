@@ -23,7 +23,7 @@
 
 use std::time::Duration;
 
-use crate::control::{Command, EndReason};
+use crate::control::{Accuracy, Command, EndReason};
 use crate::ids::{Moment, NodeId, millis};
 
 use super::Coordinator;
@@ -54,7 +54,12 @@ impl Coordinator {
         let control = &self.control;
         let no_lease =
             if why == EndReason::CannotRenew { self.current.no_lease_since } else { None };
-        let down = self.current.outages.of_silent_primary(no_lease, now, control);
+        let mut down = self.current.outages.of_silent_primary(no_lease, now, control);
+        let is_working = self.current.outages.open_for(now).is_some();
+        if why == EndReason::Operator && is_working && down.accuracy == Accuracy::Measured {
+            // It keeps committing until it learns of this command.
+            down.accuracy = Accuracy::AtMost;
+        }
         Some(Command::EndEpoch { epoch: control.elected.epoch, why, down })
     }
 
@@ -152,6 +157,7 @@ impl Coordinator {
     pub(super) fn discount_silence(&mut self, from: Moment, until: Moment) {
         if let Some(primary) = self.control.elected.primary
             && self.rules.discount_time_without_majority()
+            && self.rules.judge_silence_by_majority()
         {
             self.current.silence_begins = until.min(self.last_heard(primary) + until.since(from));
         }

@@ -3,7 +3,7 @@
 //! A dry run of the real election determines whether there would be a successor. This module adds
 //! the factors that an election does not consider. It checks that Raft would keep its majority,
 //! that the standbys can log in to each other, and that enough of them would be left to confirm
-//! commits. It also estimates the time needed for replay, promotion and catch-up.
+//! commits. It also estimates the time needed for replay, promotion, catch-up and Raft's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,6 +26,9 @@ const ELECTION_TIME: Duration = Duration::from_millis(400);
 /// Roughly how many round trips between members a failover takes. Most of them are spent on the
 /// standbys' two logins to the new primary.
 const FAILOVER_ROUND_TRIPS: u32 = 24;
+
+/// Roughly how many writes to a Raft store a failover waits for, including a Raft election.
+const FAILOVER_RAFT_WRITES: u32 = 12;
 
 /// Predicts what would happen if members failed now, and which standbys could take over.
 #[derive(Debug)]
@@ -115,7 +118,11 @@ impl<'a> Forecaster<'a> {
         let is_quick = self.control.sync.relies_on_standbys();
         let lease = if is_quick { Duration::ZERO } else { timing.lease_wait(timing.lease_ms) };
         let replay = ready.iter().map(|report| replay_time(report)).max().unwrap_or_default();
-        let delays = [slowest_promotion(&ready), self.slowest_catching_up(&ready)];
+        let delays = [
+            slowest_promotion(&ready),
+            self.slowest_catching_up(&ready),
+            self.slowest_raft_store(),
+        ];
         let delay = replay + delays.iter().flatten().map(|(time, _)| *time).sum::<Duration>();
         if delay > DELAY_MAX
             && let Some((_, why)) = delays.into_iter().flatten().max()
@@ -144,6 +151,16 @@ impl<'a> Forecaster<'a> {
             time,
             format!("{node} has to receive {lag_mb} MB of WAL before it can confirm commits"),
         ))
+    }
+
+    /// How long the failover would wait for the slowest state disk, and why. Any of the remaining
+    /// voters may become the Raft leader.
+    fn slowest_raft_store(&self) -> Option<(Duration, String)> {
+        let voters = self.control.voters().into_iter().filter(|node| !self.is_primary(*node));
+        let reports = voters.filter_map(|node| self.alive.get(node));
+        let (ms, node) = reports.map(|report| (report.raft_write_ms, report.node)).max()?;
+        let why = format!("{node} needs at least {ms} ms for a write to its state disk");
+        Some((Duration::from_millis(ms) * FAILOVER_RAFT_WRITES, why))
     }
 
     /// Returns a standby's flush LSN. The primary's report is preferred because it samples all

@@ -15,6 +15,8 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
+
 use crate::ids::{Moment, NodeId, Term};
 
 use super::raft_members::is_near;
@@ -60,8 +62,10 @@ impl Coordinator {
             let links = self.recent_report(me, now).map(|own| &own.links);
             let is_down =
                 |node: &NodeId| links.and_then(|it| it.get(node)) == Some(&LinkState::Down);
-            let others = raft.voters.iter().copied().filter(|node| *node != me && !is_down(node));
-            return pick_by_term(&Vec::from_iter(others), self.term);
+            // A follower that has restarted accepts entries, but no pings until it has verified us.
+            let others = raft.voters.iter().copied().filter(|node| *node != me);
+            let others = others.filter(|it| self.rules.step_aside_without_links() || !is_down(it));
+            return pick_by_term(&others.min_set_by_key(is_down), self.term);
         }
         // Prefer a witness, which never becomes primary and can therefore remain the leader. The
         // primary is the last resort, because leadership would have to move again.

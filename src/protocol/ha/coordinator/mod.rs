@@ -177,7 +177,7 @@ impl Coordinator {
             last_reports: BTreeMap::new(),
             heard_again_at: None,
             refusing: BTreeSet::new(),
-            current: CurrentEpoch::new(control.elected.epoch, since),
+            current: CurrentEpoch::new(control.elected.epoch, since, rules),
             control,
             electing_since: None,
             unpromoted_since: None,
@@ -286,8 +286,11 @@ impl Coordinator {
         let epoch = control.elected.epoch;
         if epoch > self.current.epoch {
             let is_reelected = control.elected.last_primary == self.control.elected.last_primary;
-            self.current =
-                CurrentEpoch { is_unheard: true, is_reelected, ..CurrentEpoch::new(epoch, now) };
+            self.current = CurrentEpoch {
+                is_unheard: true,
+                is_reelected,
+                ..CurrentEpoch::new(epoch, now, self.rules)
+            };
             self.leases.begin_epoch(epoch);
         }
         if self.control.upgrade.is_some() && control.upgrade.is_none() {
@@ -356,8 +359,8 @@ impl Coordinator {
 }
 
 impl CurrentEpoch {
-    fn new(epoch: Epoch, since: Moment) -> Self {
-        let outages = OutageMeter::new(since);
+    fn new(epoch: Epoch, since: Moment, rules: Rules) -> Self {
+        let outages = OutageMeter::new(since, rules);
         Self {
             epoch,
             since,

@@ -10,6 +10,8 @@ use derive_more::Display;
 
 use crate::control::{Accuracy, Command, ControlState, Downtime, SilentPrimary, Writes};
 use crate::ids::{Lsn, Moment, NodeId, millis};
+use crate::postgres::Process;
+use crate::rules::Rules;
 
 use super::Coordinator;
 use super::commit_flow::{CommitBlocker, CommitFlow, confirmed_lsn, why_closed};
@@ -36,6 +38,7 @@ const BACKLOG_SAMPLES_MAX: usize = 1_000;
 /// Tracks the current primary's outages, based on the members' reports.
 #[derive(Debug, Default)]
 pub(super) struct OutageMeter {
+    rules: Rules,
     /// When a Raft leader last received a report from the primary.
     heard_at: Moment,
     /// When a standby last had contact with the primary's PostgreSQL server.
@@ -159,8 +162,8 @@ impl Coordinator {
 }
 
 impl OutageMeter {
-    pub(super) fn new(now: Moment) -> Self {
-        Self { heard_at: now, received_at: now, ..Self::default() }
+    pub(super) fn new(now: Moment, rules: Rules) -> Self {
+        Self { rules, heard_at: now, received_at: now, ..Self::default() }
     }
 
     /// Records that a standby had contact with the primary's PostgreSQL server.
@@ -230,14 +233,27 @@ impl OutageMeter {
             // The primary notices a lost standby only after a timeout. A confirmation is evidence
             // of contact even if the standby's node cannot report it.
             Some((CommitBlocker::TooFewStandbys, since)) if self.has_seen_service => {
-                let last_contact = self.received_at.max(commits.confirmed_at);
+                let confirmed_at = Some(commits.confirmed_at)
+                    .filter(|_| self.rules.date_outage_after_confirmation());
+                let last_contact = self.received_at.max(confirmed_at.unwrap_or_default());
                 let timeout = control.settings.timing.replication_timeout();
                 since.min(last_contact.max(now.before(timeout + STALL_MIN)))
             }
             Some((_, since)) => since,
         };
         let since = since.max(self.open_since.unwrap_or_default());
-        Some(Outage { since, accuracy: Accuracy::Measured, why: OutageCause::Blocked(blocker) })
+        // A server that its node cannot observe, or has yet to observe, may well be committing.
+        let is_unobserved =
+            !report.observed || (report.process == Process::Up && report.position.is_none());
+        // Contact with the remaining standbys says nothing about when the others were lost.
+        let has_lost_some =
+            blocker == CommitBlocker::TooFewStandbys && !report.attached_standbys.is_empty();
+        let accuracy = match (is_unobserved, has_lost_some) {
+            (true, _) => Accuracy::AtMost,
+            (false, true) => Accuracy::AtLeast,
+            (false, false) => Accuracy::Measured,
+        };
+        Some(Outage { since, accuracy, why: OutageCause::Blocked(blocker) })
     }
 
     /// An outage that the checks suggest. It began after the last commit, but the clients may have
@@ -285,6 +301,7 @@ impl OutageMeter {
                 self.outage = Some(Outage { since, accuracy: Accuracy::AtLeast, why });
                 self.inherited_end = Some(end);
             }
+            Some(_) if !self.rules.extend_inherited_outage() => {}
             Some(own) if own.since <= end + LEADER_CHANGE_MAX => own.since = own.since.min(since),
             Some(_) => {}
         }
@@ -371,11 +388,28 @@ impl OutageMeter {
 
     /// When an unresponsive primary stopped serving. If only the node has died, PostgreSQL keeps
     /// running until the lease expires. In `async` mode, it may do so without any standby noticing.
+    /// A stream that outlives the reports shows only that the server was running, and not that it
+    /// was committing.
     fn silent_since(&self, control: &ControlState) -> (Moment, Accuracy) {
         let lease_end = self.lease_end(control);
-        let is_certain = control.sync.relies_on_standbys() || self.received_at >= lease_end;
-        let accuracy = if is_certain { Accuracy::Measured } else { Accuracy::AtMost };
-        (self.received_at.clamp(self.heard_at, lease_end), accuracy)
+        let has_stopped = control.sync.relies_on_standbys() || self.received_at >= lease_end;
+        let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
+        let has_outlived_reports = self.received_at > self.heard_at + heartbeat * 2;
+        // If this member was away before it became the Raft leader, it has merely missed the
+        // reports.
+        let had_report = self.open_since.is_some() || self.outage.is_some();
+        let accuracy = match (has_stopped, has_outlived_reports) {
+            (true, false) => Accuracy::Measured,
+            (true, true) if had_report => Accuracy::AtLeast,
+            (true, true) | (false, _) => Accuracy::AtMost,
+        };
+        let since = match accuracy {
+            Accuracy::AtMost => self.heard_at,
+            Accuracy::Measured | Accuracy::AtLeast => {
+                self.received_at.clamp(self.heard_at, lease_end)
+            }
+        };
+        (since, accuracy)
     }
 
     fn lease_end(&self, control: &ControlState) -> Moment {

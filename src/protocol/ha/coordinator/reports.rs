@@ -106,7 +106,7 @@ impl Coordinator {
         }
         let recovery = last.map(|last| last.recovery).unwrap_or_default().after(&report, now);
         if let Some(majority_heard_at) = self.majority_heard_at()
-            && !self.hears_majority(now)
+            && now.since(majority_heard_at) > self.report_gap_max()
         {
             let discounted_until = self.heard_again_at.replace(now).unwrap_or_default();
             self.discount_silence(majority_heard_at.max(discounted_until), now);
@@ -209,6 +209,16 @@ impl Coordinator {
         let voters = if self.voters.is_empty() { &self.control.voters() } else { &self.voters };
         let reports = voters.iter().filter_map(|node| self.last_reports.get(node));
         reports.map(|last| last.at).sorted().nth_back(voters.len() / 2)
+    }
+
+    /// A longer gap in the majority's reports does not count as silence of the primary. With a
+    /// short failover timeout, that has to include gaps in which the members still count as alive.
+    fn report_gap_max(&self) -> Duration {
+        let timing = &self.control.settings.timing;
+        if !self.rules.discount_short_gaps() {
+            return report_limit(timing);
+        }
+        report_limit(timing).min(timing.suspect() - Duration::from_millis(timing.heartbeat_ms))
     }
 
     /// Whether a majority of the voters is alive and reporting to this leader.

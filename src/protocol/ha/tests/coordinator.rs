@@ -181,7 +181,7 @@ fn a_primary_that_cannot_renew_its_lease_is_replaced() {
         next_command(coordinator, ms)
     };
     assert!(!matches!(heard(&mut coordinator, 1_000, true), Some(Command::EndEpoch { .. })));
-    for ms in [1_200, 1_400, 2_000, 2_800] {
+    for ms in (1_200..=2_800).step_by(200) {
         assert!(!matches!(heard(&mut coordinator, ms, false), Some(Command::EndEpoch { .. })));
     }
     let why = EndReason::CannotRenew;

@@ -227,6 +227,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         awaited_voters: [].into(),
         untrusted: [].into(),
         links: [].into(),
+        raft_write_ms: 0,
         primary_heard_ms: None,
         written_history: Default::default(),
     }

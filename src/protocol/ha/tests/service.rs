@@ -321,6 +321,8 @@ fn the_forecast_counts_the_wal_that_the_confirming_standby_lacks() {
 
 #[test]
 fn the_forecast_counts_a_slow_replay_and_a_slow_promotion() {
+    let why = blockers(3, Mode::Async, |all| all[2].raft_write_ms = 1_000);
+    assert!(format!("{why:?}").contains("n3 needs at least 1000 ms for a write"), "{why:?}");
     let why = blockers(3, Mode::Async, |all| all[2].details.promotion_ms = 8_400);
     assert!(why.contains("8 s longer: n3 has a slow disk"), "{why}");
     let why = blockers(3, Mode::Async, |all| {
@@ -435,7 +437,8 @@ fn an_outage_begins_when_postgres_stops_serving_and_not_when_its_node_falls_sile
     let ended = Command::EndEpoch {
         epoch: Epoch(1),
         why: EndReason::Silent,
-        down: Downtime::measured(700),
+        // A stream does not show whether the server was still committing.
+        down: Downtime { ms: 700, accuracy: Accuracy::AtLeast },
     };
     assert_eq!(decision.command, ended);
 }

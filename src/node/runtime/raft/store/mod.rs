@@ -15,12 +15,14 @@ mod file;
 mod open;
 mod reset;
 mod write_order;
+mod write_times;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
@@ -31,7 +33,7 @@ use pg_replica_protocol::ids::{NodeId, StoreId, WalPosition};
 use pg_replica_protocol::rules::Rules;
 use redb::{Database, Durability, ReadableTable, TableDefinition, WriteTransaction};
 
-use crate::env::Disk;
+use crate::env::{Clock, Disk};
 
 use super::formats::{AppliedProgress, Ballot, EntryId, RaftEntry};
 use super::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote, raised_level};
@@ -40,6 +42,7 @@ pub use error::OpenError;
 use file::WriteGate;
 use open::open_file;
 use write_order::{WriteOrder, WriteTurn};
+use write_times::WriteTimes;
 
 /// The name of the store's file.
 pub const FILE: &str = "raft.redb";
@@ -84,6 +87,7 @@ pub struct StoredState {
 pub struct Store<D: Disk> {
     disk: D,
     store: Arc<OpenStore>,
+    write_times: Option<Arc<WriteTimes>>,
 }
 
 #[derive(Debug)]
@@ -138,7 +142,18 @@ impl<D: Disk> Store<D> {
     ) -> Result<(Self, StoredState), OpenError> {
         let file = disk.open(FILE)?;
         let (store, stored) = disk.run(move || open_file(file, &owner, rules)).await?;
-        Ok((Self { disk: disk.clone(), store: Arc::new(store) }, stored))
+        Ok((Self { disk: disk.clone(), store: Arc::new(store), write_times: None }, stored))
+    }
+
+    /// From now on, measures how long its durable writes take.
+    pub(super) fn timed_by(self, clock: impl Clock) -> Self {
+        Self { write_times: Some(Arc::new(WriteTimes::new(clock))), ..self }
+    }
+
+    /// How long a durable write takes at present; zero if that is unknown.
+    pub(crate) fn write_time(&self) -> Duration {
+        let times = self.write_times.as_ref().filter(|_| self.store.rules.time_raft_writes());
+        times.map(|times| times.typical()).unwrap_or_default()
     }
 
     /// Returns the random ID that distinguishes this store from any replacement.
@@ -288,7 +303,10 @@ impl<D: Disk> Store<D> {
             let database = store.database.as_ref().ok_or(redb::Error::DatabaseClosed);
             store.gate.allow_writes(|| commit(database?, durability, work))
         };
-        self.disk.run(write).await
+        match self.write_times.as_ref().filter(|_| matches!(durability, Durability::Immediate)) {
+            Some(times) => times.measure(self.disk.run(write)).await,
+            None => self.disk.run(write).await,
+        }
     }
 
     fn cache(&self) -> MutexGuard<'_, RaftLogCache> {

@@ -314,8 +314,13 @@ impl Agent {
 
     pub(super) fn end_epoch(&self, why: EndReason, cx: &Context) -> Command {
         let last_served = self.state.primary().and_then(|primary| primary.last_served);
-        let knows_start = last_served.or(self.leader.served_at).is_some();
-        let accuracy = if knows_start { Accuracy::Measured } else { Accuracy::AtLeast };
+        let accuracy = match last_served {
+            // This node has restarted since, or was never promoted.
+            None => Accuracy::AtLeast,
+            // A server that cannot be observed may have kept committing.
+            Some(_) if self.postgres.failing_since().is_some() => Accuracy::AtMost,
+            Some(_) => Accuracy::Measured,
+        };
         let down = Downtime { ms: self.down_ms(cx.now), accuracy };
         Command::StepDown { epoch: cx.epoch(), why, down }
     }
