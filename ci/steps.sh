@@ -74,11 +74,10 @@ seeds() { echo "$first_seed..$((first_seed + $1 - 1))"; }
 
 sim() { when_idle "$target/debug/sim" "$@"; }
 
-# sweep PROFILE COUNT OPTION…: four profiles are for a particular simulated network.
+# sweep PROFILE COUNT OPTION…
 sweep() {
     local world=()
-    [[ $1 != sockets && $1 != turmoil ]] || world=(--world "$1")
-    [[ $1 != lasting && $1 != slow-links ]] || world=(--world sockets)
+    [[ $1 != turmoil ]] || world=(--world turmoil)
     sim sweep "chaos/profiles/$1.toml" --seeds "$(seeds "$2")" --jobs "$jobs" --known-issues chaos/known-issues/simulated \
         "${world[@]}" "${@:3}"
 }

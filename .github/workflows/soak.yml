@@ -23,6 +23,5 @@ jobs:
           name: failures
           path: |
             target/soak
-            target/sim-failures
             target/chaos-failures
             target/fuzz/failures

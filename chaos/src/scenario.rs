@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use sim::invariants::{CoreProgress, Progress};
+use sim::limits::Limits;
 use sim::nemesis::{self, FaultInjector};
 use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
 use sim::scenario::{Answer, ClusterRequest, Fault, Plan, PlanEvent, Process};
@@ -117,7 +118,7 @@ async fn end_of_faults(world: &World, began: Duration) {
 /// I13: waits, with the faults outside the core in place, until every client has kept committing.
 async fn outlast_faults(world: &World) {
     // Only the check of failovers needs the core's members, and only the simulator runs it.
-    let mut check = CoreProgress::new(BTreeSet::new());
+    let mut check = CoreProgress::new(BTreeSet::new(), Limits::of(&world.plan));
     let since = world.now();
     loop {
         sleep(POLL_INTERVAL).await;
@@ -163,9 +164,9 @@ fn report(world: &World, measured: &Measured, violations: &[Violation]) -> Repor
     let (evidence, requests) = (world.evidence.lock().clone(), lock(&world.requests).lines.clone());
     let history = world.workload.history(|history| evidence.lines(history));
     logs.push(("history.jsonl".into(), history.into_bytes()));
-    // The second leaves out how long clients wait for a dead host.
-    let (outages, servers_outage) =
-        (measured.outages(&world.plan), evidence.longest_time_without_ack());
+    let outages: Vec<Duration> = measured.outages(&world.plan).iter().map(|it| it.lasted).collect();
+    // This leaves out how long clients wait for a dead host.
+    let servers_outage = evidence.longest_time_without_ack();
     Report {
         ending: if violations.is_empty() { Ending::Clean } else { Ending::Failed },
         summary: format!(

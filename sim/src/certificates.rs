@@ -30,7 +30,10 @@ pub(crate) fn certificate_directory_once() -> &'static Result<PathBuf, String> {
 }
 
 fn made() -> Result<PathBuf, String> {
-    let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
+    // Beside the program, which may have been copied to another computer.
+    let program =
+        std::env::current_exe().map_err(|why| format!("cannot find this program: {why}"))?;
+    let target = program.parent().expect("a file is in a directory").to_owned();
     let made = made_in(&target, MEMBERS_MAX).and_then(|directory| {
         // The files may belong to another user, who created them.
         let names = (1..=MEMBERS_MAX).map(|member| format!("n{member}"));

@@ -13,5 +13,6 @@ pub mod tools;
 pub mod world;
 
 pub use sim_core::{
-    env, invariants, nemesis, postgres, record, report, runs, scenario, sockets, streams, workload,
+    env, invariants, limits, nemesis, postgres, record, report, runs, scenario, sockets, streams,
+    workload,
 };

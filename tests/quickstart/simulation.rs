@@ -1,6 +1,6 @@
 //! Runs the simulator under `cargo test` on every scenario, every plan in the corpus, and random
-//! scenarios of partitions, pauses and crashes. Every run is checked against all invariants.
-//! Some of the random scenarios have faults that never end, and run on the real transport.
+//! scenarios. Every run is checked against all invariants, and the test fails if a check applies
+//! in too few of the random runs.
 //!
 //! ```text
 //! cargo test --features sim partitioned                  the tests with this word in their names
@@ -20,19 +20,15 @@ use sim::report::{RunOptions, RunReport, TraceDetail};
 use sim::runs::{Seeds, parse_seeds, run_in_thread, world_of};
 use sim::scenario::{Document, Plan, files_of, mutant_name, mutant_named, read_file};
 use sim::streams::lock;
+use sim::tools::Results;
 
-/// The profile from which each seed draws its faults.
-const PROFILE: &str = "chaos/profiles/failovers.toml";
-/// Every seed that is a multiple of [`LASTING_EVERY`] uses this profile instead.
-const LASTING_PROFILE: &str = "chaos/profiles/lasting.toml";
-/// A run with lasting faults takes about five times as long as one of the others.
-const LASTING_EVERY: u64 = 25;
+/// The profiles from which the seeds draw their faults. The first has short runs with many
+/// failovers, and the second is the whole generator.
+const PROFILES: [&str; 2] = ["chaos/profiles/failovers.toml", "chaos/profiles/everything.toml"];
 const REPLAY: &str = "cargo test --features sim --test simulation --";
 const DEFAULT_SEEDS: &str = "1..2000";
 /// The seeds are divided among this many tests, which run in parallel and show the progress.
 const RANDOM_TESTS: u64 = 40;
-/// With fewer runs than this, the share of those with a failover is chance.
-const RUNS_FOR_A_SHARE: u64 = 100;
 
 type Outcome = Result<(), Failed>;
 
@@ -43,6 +39,7 @@ struct Simulation {
     /// Whether a failed run prints what happened in it.
     shows_traces: bool,
     totals: Mutex<Totals>,
+    profiles: [(Document, Mutex<Results>); 2],
 }
 
 #[derive(Default)]
@@ -72,8 +69,14 @@ fn main() -> ExitCode {
     }
     let totals = lock(&simulation.totals);
     println!("{}", totals.line());
-    if totals.random >= RUNS_FOR_A_SHARE && totals.with_failover * 2 < totals.random {
-        eprintln!("fewer than half of the runs had a failover: {PROFILE} proves too little");
+    let mut is_too_rare = false;
+    for (profile, results) in &simulation.profiles {
+        for missed in lock(results).missed_floors() {
+            eprintln!("the profile `{}` proves too little: {missed}", profile.base().name);
+            is_too_rare = true;
+        }
+    }
+    if is_too_rare {
         return ExitCode::FAILURE;
     }
     conclusion.exit_code()
@@ -81,13 +84,21 @@ fn main() -> ExitCode {
 
 fn prepare(shows_traces: bool) -> Result<(Arc<Simulation>, Vec<Trial>), String> {
     let mut directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let root =
-        directories.find(|directory| directory.join(PROFILE).exists()).ok_or("no repository")?;
+    let root = directories
+        .find(|directory| directory.join(PROFILES[0]).exists())
+        .ok_or("no repository")?;
     env::set_current_dir(root).map_err(|error| format!("{}: {error}", root.display()))?;
     let seeds =
         variable("SIM_SEEDS", parse_seeds)?.map_or_else(|| parse_seeds(DEFAULT_SEEDS), Ok)?;
     let mutant = variable("SIM_MUTANT", mutant_named)?;
-    let simulation = Arc::new(Simulation { mutant, shows_traces, totals: Mutex::default() });
+    let with_results = |file| {
+        let profile = read_file(file).map_err(|bad| bad.to_string())?;
+        let results = Results::new(file.to_owned(), profile.floors());
+        Ok::<_, String>((profile, Mutex::new(results)))
+    };
+    let profiles = [with_results(PROFILES[0])?, with_results(PROFILES[1])?];
+    let totals = Mutex::default();
+    let simulation = Arc::new(Simulation { mutant, shows_traces, totals, profiles });
     let mut tests = Vec::new();
     for file in files_of(&["scenarios", "chaos/corpus"]).map_err(|bad| bad.to_string())? {
         let plan = read_file(&file).map(|document| document.plan(document.base().seed));
@@ -103,13 +114,10 @@ fn prepare(shows_traces: bool) -> Result<(Arc<Simulation>, Vec<Trial>), String> 
             tests.push(Trial::test(name.clone(), move || simulation.run_scenario(&name, &plan?)));
         }
     }
-    let profile = read_file(PROFILE).map_err(|bad| bad.to_string())?;
-    let lasting = read_file(LASTING_PROFILE).map_err(|bad| bad.to_string())?;
     for seeds in seeds.blocks(seeds.count().div_ceil(RANDOM_TESTS)) {
         let simulation = Arc::clone(&simulation);
-        let profiles = [profile.clone(), lasting.clone()];
         let name = format!("random/{seeds}");
-        tests.push(Trial::test(name, move || simulation.run_random(&profiles, seeds)));
+        tests.push(Trial::test(name, move || simulation.run_random(seeds)));
     }
     Ok((simulation, tests))
 }
@@ -129,11 +137,12 @@ impl Simulation {
     }
 
     /// Stops at the first seed that fails.
-    fn run_random(&self, [profile, lasting]: &[Document; 2], seeds: Seeds) -> Outcome {
+    fn run_random(&self, seeds: Seeds) -> Outcome {
         seeds.iter().try_for_each(|seed| {
-            let plan =
-                if seed % LASTING_EVERY == 0 { lasting.plan(seed) } else { profile.plan(seed) };
+            let (profile, results) = &self.profiles[usize::from(seed % 2 == 0)];
+            let plan = profile.plan(seed);
             let report = self.run(&plan, TraceDetail::None);
+            lock(results).add(&report);
             lock(&self.totals).add_random(&plan, &report);
             self.judge(&plan, &report, &format!("SIM_SEEDS={seed} "), "random")?;
             if had_two_primaries(&report) {
@@ -173,7 +182,7 @@ impl Simulation {
 
 fn had_two_primaries(report: &RunReport) -> bool {
     let mut violated = report.violations.iter().map(|violation| violation.invariant.as_str());
-    violated.any(|it| it == "I1" || it == "I2") || !report.overlap.is_zero() || report.late > 0
+    violated.any(|it| it == "I1" || it == "I2") || !report.overlap.is_zero()
 }
 
 impl Totals {

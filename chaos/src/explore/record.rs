@@ -8,36 +8,13 @@ use std::time::Duration;
 use pg_replica_protocol::control::Accuracy;
 use pg_replica_protocol::health::Verdict;
 use pg_replica_protocol::ids::NodeId;
+pub use sim::invariants::{RESOLUTION, Span, gaps};
 use sim::report::Violation;
 
 use super::action::{Effect, FaultKind};
 use super::blip::Blip;
 use super::status::Promise;
 use crate::transactions::History;
-
-/// How much longer an outage can look than it was: a client writes every 50 ms, and tries to
-/// connect every 100 ms.
-pub const RESOLUTION: Duration = Duration::from_millis(200);
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Span {
-    pub from: Duration,
-    pub to: Duration,
-}
-
-impl Span {
-    #[must_use]
-    pub fn length(self) -> Duration {
-        self.to.saturating_sub(self.from)
-    }
-
-    /// How much of it these spans cover, which do not overlap each other.
-    #[must_use]
-    pub fn covered_by(self, spans: &[Self]) -> Duration {
-        let common = |it: &Self| Self { from: it.from.max(self.from), to: it.to.min(self.to) };
-        spans.iter().map(|span| common(span).length()).sum()
-    }
-}
 
 /// What the cluster did about a blip.
 #[derive(Clone, Debug)]
@@ -187,16 +164,4 @@ impl Record {
 #[must_use]
 pub fn longest_gap(commits: &[Duration], within: Span) -> Span {
     gaps(commits, within).into_iter().max_by_key(|gap| gap.length()).unwrap_or(within)
-}
-
-/// The parts of `within` between one of these commits and the next.
-#[must_use]
-pub fn gaps(commits: &[Duration], within: Span) -> Vec<Span> {
-    let first = commits.partition_point(|at| *at <= within.from);
-    let inside = commits[first..].iter().copied().take_while(|at| *at < within.to);
-    let mut from = within.from;
-    inside
-        .chain([within.to])
-        .map(|to| Span { from: std::mem::replace(&mut from, to), to })
-        .collect()
 }

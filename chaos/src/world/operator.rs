@@ -20,8 +20,6 @@ use crate::cluster_under_test::node::raft_history::keep_copy;
 
 impl RequestChannel for World {
     const REQUEST_LIMIT: Duration = Duration::from_secs(60);
-    // The member that is asked may not reach the Raft leader.
-    const REPEATS_ADD: bool = true;
 
     fn requests(&self) -> &Mutex<Requests> {
         &self.requests

@@ -3,8 +3,8 @@
 //!
 //! Suggested reading order:
 //!
-//! * The checks: `invariants`, `workload` (clients, and what they observed) and `record` (traces
-//!   and recordings).
+//! * The checks: `invariants`, `limits` (how long things may take), `workload` (clients, and what
+//!   they observed) and `record` (traces and recordings).
 //! * A run: `scenario` (the plan), `nemesis` (injects the faults), `world` (ties everything
 //!   together), `report` (the result) and `runs` (seeds and threads).
 //! * What a node runs on: `env` (the simulated host), `postgres` (the model of PostgreSQL),
@@ -22,6 +22,7 @@ compile_error!(
 
 pub mod env;
 pub mod invariants;
+pub mod limits;
 pub mod nemesis;
 pub mod postgres;
 pub mod record;

@@ -12,7 +12,7 @@ use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::rules::Mutant;
 use serde::Serialize;
 
-use crate::invariants;
+use crate::invariants::{self, Check};
 use crate::record::plan_time::PlanTime;
 use crate::record::recording::Recording;
 use crate::record::sometimes::RareState;
@@ -25,9 +25,9 @@ const OUTAGE_MIN: Duration = Duration::from_millis(300);
 /// A violated invariant or an expectation that was not met.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Violation {
-    /// `I1` to `I10` for an invariant, `expect` for an expectation of the plan, `client` for a
+    /// `I1` to `I15` for an invariant, `expect` for an expectation of the plan, `client` for a
     /// wrong answer to a client, `health` for a wrong health check, `log` for an error in the log,
-    /// `R1` for a wrong forecast, `R10` for a wrong verdict, or `panic`.
+    /// `R1` for a wrong forecast, `R7` for a wrong history, `R10` for a wrong verdict, or `panic`.
     pub invariant: String,
     /// When it happened, in true time.
     pub at: PlanTime,
@@ -36,10 +36,15 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// Whether this violates an invariant other than the two that promise progress.
+    /// Whether a client got a wrong answer, or may have. All other violations concern only progress
+    /// or what the operator is told.
     #[must_use]
     pub fn concerns_safety(&self) -> bool {
-        self.invariant.starts_with('I') && !["I9", "I13", "I15"].contains(&&*self.invariant)
+        !self.concerns_status() && !["I9", "I13", "I15", "log"].contains(&&*self.invariant)
+    }
+
+    fn concerns_status(&self) -> bool {
+        self.invariant.starts_with('R')
     }
 }
 
@@ -60,8 +65,10 @@ pub struct RunReport {
     pub violations: Vec<Violation>,
     /// The rare states that the run reached.
     pub sometimes: BTreeSet<&'static str>,
+    /// The checks that could have failed in this run.
+    pub applied: BTreeSet<Check>,
     /// Write outages: spans in which no client got a commit acknowledged.
-    pub outages: Vec<Duration>,
+    pub outages: Vec<Gap>,
     /// Number of acknowledged rows.
     pub acknowledged: u64,
     /// The longest time for which two servers could acknowledge writes. Counts only where the
@@ -89,9 +96,9 @@ pub struct RunReport {
     /// The important events, if the options ask for a trace in any detail.
     #[serde(skip)]
     pub important: Vec<ImportantEvent>,
-    /// Numbers of the cluster states that the run passed through: see [`crate::record::coverage`].
+    /// The CPU time that the run took. This is the only value that the seed does not determine.
     #[serde(skip)]
-    pub states: BTreeSet<u64>,
+    pub cpu_time: Duration,
     /// The recording for a timeline, if the options ask for it.
     #[serde(skip)]
     pub recording: Option<Box<Recording>>,
@@ -221,7 +228,7 @@ pub struct Measured {
 }
 
 /// A span without an acknowledged write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Gap {
     /// When the last commit before it was acknowledged.
     pub from: Duration,
@@ -270,10 +277,9 @@ impl Measured {
 
     /// The write outages from the plan's first event on.
     #[must_use]
-    pub fn outages(&self, plan: &Plan) -> Vec<Duration> {
+    pub fn outages(&self, plan: &Plan) -> Vec<Gap> {
         let first = plan.events.first().map_or(Duration::ZERO, |event| event.at);
-        let gaps = gaps(&self.served, self.ended, (first, plan.duration));
-        gaps.into_iter().map(|gap| gap.lasted).collect()
+        gaps(&self.served, self.ended, (first, plan.duration))
     }
 
     /// Compares the measurements with what the plan expects. Returns the violations `found` during
@@ -293,9 +299,8 @@ impl Measured {
         let mut add_unmet = |at: Duration, what: String| {
             unmet.push(Violation { invariant: "expect".into(), at: at.into(), what });
         };
-        let first = plan.events.first().map_or(Duration::ZERO, |event| event.at);
         if let Some(within) = expect.writable_within {
-            let gaps = gaps(&self.served, self.ended, (first, plan.duration));
+            let gaps = self.outages(plan);
             for Gap { from, lasted } in gaps.into_iter().filter(|gap| gap.lasted > within) {
                 let (gap, within) = (write_duration(lasted), write_duration(within));
                 add_unmet(from, format!("no commit was acknowledged for {gap}; limit: {within}"));
@@ -386,7 +391,7 @@ impl RunReport {
     #[must_use]
     pub fn with_expected_violation(mut self, plan: &Plan) -> Self {
         let Some(wanted) = &plan.expect.violation else { return self };
-        let first = self.violations.first();
+        let first = self.first_violation_for(wanted);
         if first.is_some_and(|first| first.invariant == *wanted) {
             self.violations.clear();
             return self;
@@ -396,6 +401,18 @@ impl RunReport {
         let what = format!("expected {wanted} as the first violation, but: {other}");
         self.violations = vec![Violation { invariant: "expect".into(), at, what }];
         self
+    }
+
+    /// The violation that a mutant's scenario compares with the `wanted` one. A broken rule often
+    /// misleads `status` as well, which counts only if the scenario is about that.
+    #[must_use]
+    pub fn first_violation_for(&self, wanted: &str) -> Option<&Violation> {
+        self.violations.iter().find(|it| !it.concerns_status() || it.invariant == wanted)
+    }
+
+    #[must_use]
+    pub fn longest_outage(&self) -> Duration {
+        self.outages.iter().map(|gap| gap.lasted).max().unwrap_or_default()
     }
 
     /// Whether nothing went wrong.
@@ -447,7 +464,10 @@ impl fmt::Display for RunReport {
         for request in &self.requests {
             writeln!(f, "request      {request}")?;
         }
-        let longest = self.outages.iter().max().copied().unwrap_or_default();
+        for Gap { from, lasted } in &self.outages {
+            let (from, lasted) = (from.as_secs_f64(), lasted.as_secs_f64());
+            writeln!(f, "outage       no commit for {lasted:.2} s, from {from:.2}s")?;
+        }
         writeln!(
             f,
             "seed {}: simulated {:.1} s, {} rows acknowledged, {} lost, {} failovers, {} rewinds, \
@@ -459,7 +479,7 @@ impl fmt::Display for RunReport {
             self.failovers,
             self.rewinds,
             self.base_backups,
-            longest.as_secs_f64()
+            self.longest_outage().as_secs_f64()
         )?;
         if self.overlap > Duration::ZERO || self.late > 0 {
             writeln!(

@@ -1,7 +1,11 @@
 //! Sets up a run. Each run gets a seed, a dedicated thread and a world that supports its plan.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 use std::{fmt, thread};
+
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
 
 use crate::record::plan_time::PlanTime;
 use crate::report::{RunOptions, RunReport, Runner, Violation, WorldKind, panic_message};
@@ -20,7 +24,10 @@ pub fn run_in_thread(runner: Runner, plan: &Plan, options: &RunOptions) -> RunRe
     let thread = thread::Builder::new()
         .name(format!("{NAME}{}", plan.seed))
         .stack_size(STACK_BYTES)
-        .spawn(move || catch_unwind(AssertUnwindSafe(|| runner(&own_plan, &own_options))))
+        .spawn(move || {
+            let report = catch_unwind(AssertUnwindSafe(|| runner(&own_plan, &own_options)));
+            report.map(|report| RunReport { cpu_time: cpu_time_of_thread(), ..report })
+        })
         .expect("the operating system grants a thread");
     match thread.join().expect("a run's panic is caught within its thread") {
         Ok(report) => report,
@@ -38,6 +45,10 @@ pub fn run_in_thread(runner: Runner, plan: &Plan, options: &RunOptions) -> RunRe
     }
 }
 
+fn cpu_time_of_thread() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
 /// Whether the current thread executes a run.
 #[must_use]
 pub fn is_run_thread() -> bool {
@@ -45,7 +56,7 @@ pub fn is_run_thread() -> bool {
 }
 
 /// A range of seeds, including both ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Seeds {
     /// The lowest seed.
     pub first: u64,

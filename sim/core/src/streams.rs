@@ -17,7 +17,7 @@ use rand_chacha::rand_core::{RngCore, SeedableRng};
 /// The purpose of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Concern {
-    /// Turning a profile (a random budget of faults) into an explicit plan.
+    /// Turning a profile into an explicit plan.
     Plan,
     /// Latency, loss and duplication of packets.
     Network,
@@ -34,14 +34,10 @@ pub enum Concern {
     Event(u64),
     /// How late the guard of a host wakes up.
     Guard(NodeId),
-    /// Changing an existing plan into a similar one.
-    Variation,
     /// Where TCP connections break.
     Sockets,
     /// What unauthenticated clients send.
     Strangers,
-    /// Whether a generated plan allows a single copy, and with which members.
-    Layout,
 }
 
 #[derive(Clone)]
@@ -100,10 +96,8 @@ impl Concern {
             Self::Node(node) => (6, node.0),
             Self::Event(number) => (7, number),
             Self::Guard(node) => (8, node.0),
-            Self::Variation => (9, 0),
             Self::Sockets => (10, 0),
             Self::Strangers => (11, 0),
-            Self::Layout => (12, 0),
         };
         assert!(node < 1 << 56, "a member's number fits the lower 56 bits of a stream's number");
         (kind << 56) | node

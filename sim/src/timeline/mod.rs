@@ -182,7 +182,7 @@ fn legend() -> String {
 }
 
 fn numbers(report: &RunReport) -> String {
-    let longest = report.outages.iter().max().copied().unwrap_or_default();
+    let longest = report.longest_outage();
     format!(
         "<p>{} rows acknowledged, {} lost, {} failovers, {} rewinds, {} base backups, longest \
          write outage {:.2} s.</p>\n",

@@ -6,24 +6,21 @@ use std::process::Command;
 use clap::Args;
 use serde_json::json;
 
-use crate::report::{RunOptions, Runner, WorldKind};
-use crate::scenario::{BadInput, read_file};
+use crate::report::{RunOptions, Runner};
+use crate::scenario::{BadInput, Plan};
 
-use super::{
-    EVERYTHING, Outcome, Seeds, parse_seeds, prepare_certificates, run_in_thread, tool_error,
-};
+use super::{Outcome, Seeds, WorldArg, parse_seeds, read_profile, run_in_thread, tool_error};
 
 #[derive(Args)]
 pub(super) struct DeterminismArgs {
     /// The seeds: `1..20` includes both ends.
     #[arg(long, value_parser = parse_seeds, default_value = "1..20")]
     seeds: Seeds,
-    /// The profile or scenario (TOML file).
-    #[arg(long, default_value = EVERYTHING)]
-    profile: String,
-    /// How the members communicate.
-    #[arg(long, value_enum, default_value_t)]
-    world: WorldKind,
+    /// The profile or scenario (TOML file). Default: the whole generator.
+    #[arg(long)]
+    profile: Option<String>,
+    #[command(flatten)]
+    world: WorldArg,
     /// Test the check itself: add randomness that no seed controls. The command succeeds if every
     /// seed is reported as different.
     #[arg(long)]
@@ -35,20 +32,19 @@ pub(super) struct DeterminismArgs {
 
 #[derive(Args)]
 pub(super) struct TraceHashArgs {
-    profile: String,
+    profile: Option<String>,
     #[arg(long)]
     seed: u64,
     #[arg(long)]
     canary: bool,
-    #[arg(long, value_enum, default_value_t)]
-    world: WorldKind,
+    #[command(flatten)]
+    world: WorldArg,
 }
 
 pub(super) fn determinism(runner: Runner, args: &DeterminismArgs) -> Result<Outcome, BadInput> {
-    let document = read_file(&args.profile)?;
-    prepare_certificates(args.world)?;
-    let options = RunOptions { canary: args.canary, world: args.world, ..RunOptions::default() };
-    let hash = |seed: u64| run_in_thread(runner, &document.plan(seed), &options).trace_hash;
+    let document = read_profile(args.profile.as_deref())?;
+    args.world.prepare()?;
+    let hash = |seed: u64| hash_of(runner, &document.plan(seed), args.world, args.canary);
     // Forwards, then backward: the second run of each seed has other runs before it.
     let first: BTreeMap<u64, u64> = args.seeds.iter().map(|seed| (seed, hash(seed))).collect();
     let mut differing = Vec::new();
@@ -69,7 +65,7 @@ pub(super) fn determinism(runner: Runner, args: &DeterminismArgs) -> Result<Outc
     let clean = unlike == if args.canary { count } else { 0 };
     if args.json {
         let object = json!({
-            "profile": args.profile, "seeds": count, "differing": differing,
+            "profile": document.base().name, "seeds": count, "differing": differing,
             "canary": args.canary, "clean": clean,
         });
         println!("{object}");
@@ -85,19 +81,22 @@ pub(super) fn determinism(runner: Runner, args: &DeterminismArgs) -> Result<Outc
 }
 
 pub(super) fn trace_hash(runner: Runner, args: &TraceHashArgs) -> Result<Outcome, BadInput> {
-    let document = read_file(&args.profile)?;
-    prepare_certificates(args.world)?;
-    let options = RunOptions { canary: args.canary, world: args.world, ..RunOptions::default() };
-    println!("{:016x}", run_in_thread(runner, &document.plan(args.seed), &options).trace_hash);
+    let document = read_profile(args.profile.as_deref())?;
+    args.world.prepare()?;
+    println!("{:016x}", hash_of(runner, &document.plan(args.seed), args.world, args.canary));
     Ok(Outcome::Clean)
+}
+
+fn hash_of(runner: Runner, plan: &Plan, world: WorldArg, canary: bool) -> u64 {
+    run_in_thread(runner, plan, &RunOptions { canary, ..world.options_for(plan) }).trace_hash
 }
 
 fn in_a_fresh_process(args: &DeterminismArgs, seed: u64) -> Result<u64, BadInput> {
     let program = std::env::current_exe()
         .map_err(|error| tool_error(format!("cannot find the path of this program: {error}")))?;
     let mut command = Command::new(program);
-    command.arg("trace-hash").arg(&args.profile).arg("--seed").arg(seed.to_string());
-    command.arg("--world").arg(args.world.name());
+    command.arg("trace-hash").args(&args.profile).arg("--seed").arg(seed.to_string());
+    command.args(args.world.world.into_iter().flat_map(|world| ["--world", world.name()]));
     if args.canary {
         command.arg("--canary");
     }

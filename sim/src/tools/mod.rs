@@ -6,8 +6,8 @@
 //! The exit code is 0 if there are no violations, 1 if there are any, and 2 if the input is
 //! invalid.
 
+mod blind;
 mod compare;
-mod coverage;
 mod determinism;
 mod envelope;
 mod failure;
@@ -15,6 +15,7 @@ mod freeze;
 mod known_issues;
 mod mutants;
 mod progress;
+mod results;
 mod runs;
 mod shrink;
 mod shrunk_failure;
@@ -24,28 +25,27 @@ mod timeline;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 use serde_json::json;
 
 use crate::certificates::certificate_directory_once;
-use crate::report::{Runner, WorldKind};
+use crate::report::{RunOptions, Runner, WorldKind};
 use crate::runs::{is_run_thread, unsupported_reason};
-use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
+use crate::scenario::{BadInput, Document, GENERATOR, Plan, files_of, read, read_file};
 
 pub use crate::runs::{Seeds, parse_seeds, run_in_thread, world_of};
 pub use freeze::effects_of;
 pub use known_issues::KnownIssues;
 pub use mutants::{Detection, SeedSearch, search_seeds};
+pub use results::Results;
 pub use threads::run_parallel;
-
-/// The profile with all kinds of faults.
-pub(crate) const EVERYTHING: &str = "chaos/profiles/everything.toml";
 
 const EXAMPLES: &str = "\
 Examples:
   sim run scenarios/quorum/quorum-partitioned-primary.toml --trace
   sim timeline scenarios/quorum/quorum-partitioned-primary.toml -o partition.html
-  sim sweep chaos/profiles/everything.toml --seeds 1..500 --jobs 4
+  sim sweep --seeds 1..500 --jobs 4
+  sim sweep --seeds 1..1000000 --shard 3/8 --within 60m --results shard-3.json
 
 Exit codes: 0 = no violations, 1 = violations, 2 = invalid input.
 The format of scenarios and profiles is described in docs/internals/scenarios.md.";
@@ -64,6 +64,8 @@ enum CliCommand {
     Run(runs::RunArgs),
     /// Run a profile or a scenario with many seeds.
     Sweep(sweep::SweepArgs),
+    /// Combine the results of several sweeps, and print their summary.
+    Merge(results::MergeArgs),
     /// Run a saved plan again with the same seed and print its trace.
     Replay(runs::ReplayArgs),
     /// Reduce a failing plan to a smaller one with the same kind of failure.
@@ -87,6 +89,28 @@ enum CliCommand {
     TraceHash(determinism::TraceHashArgs),
 }
 
+#[derive(Args, Clone, Copy)]
+struct WorldArg {
+    /// How the members communicate. Default: the fastest world that can run the plan.
+    #[arg(long, value_enum)]
+    world: Option<WorldKind>,
+}
+
+impl WorldArg {
+    fn of(self, plan: &Plan) -> WorldKind {
+        self.world.unwrap_or_else(|| world_of(plan))
+    }
+
+    fn options_for(self, plan: &Plan) -> RunOptions {
+        RunOptions { world: self.of(plan), ..RunOptions::default() }
+    }
+
+    /// Prepares every world that may be chosen.
+    fn prepare(self) -> Result<(), BadInput> {
+        prepare_certificates(self.world.unwrap_or(WorldKind::Sockets))
+    }
+}
+
 /// The result of a command.
 pub(crate) enum Outcome {
     Clean,
@@ -100,6 +124,7 @@ pub fn main(runner: Runner) -> ExitCode {
     let ended = match Cli::parse().subcommand {
         CliCommand::Run(args) => runs::run(runner, &args),
         CliCommand::Sweep(args) => sweep::sweep(runner, &args),
+        CliCommand::Merge(args) => results::merge(&args),
         CliCommand::Replay(args) => runs::replay(runner, &args),
         CliCommand::Shrink(args) => shrink::run(runner, &args),
         CliCommand::Timeline(args) => timeline::run(runner, &args),
@@ -152,16 +177,22 @@ fn read_all(paths: &[impl AsRef<str>]) -> Result<Vec<Document>, BadInput> {
     files_of(paths)?.iter().map(|file| read_file(file)).collect()
 }
 
-/// Reads a plan, and prepares the world for it. `remedy` says what to do with a profile instead.
-fn read_plan(file: &str, world: WorldKind, remedy: &str) -> Result<Plan, BadInput> {
+/// Reads a profile or a scenario. `None` is the generator that is built into this program.
+fn read_profile(file: Option<&str>) -> Result<Document, BadInput> {
+    file.map_or_else(|| read("everything.toml", GENERATOR), read_file)
+}
+
+/// Reads a plan, and prepares its world. `remedy` says what to do with a profile instead.
+fn read_plan(file: &str, world: WorldArg, remedy: &str) -> Result<(Plan, WorldKind), BadInput> {
     let Document::Plan(plan) = read_file(file)? else {
         return Err(BadInput::about(file, format!("is a profile, not a plan; {remedy}")));
     };
+    let world = world.of(&plan);
     if let Some(why) = unsupported_reason(&plan, world) {
         return Err(BadInput::about(file, why));
     }
     prepare_certificates(world)?;
-    Ok(*plan)
+    Ok((*plan, world))
 }
 
 /// Creates the certificates that runs of this world need.

@@ -1,24 +1,29 @@
 //! `mutants`: tests the checks themselves. The command breaks one pg_replica safety rule at a time,
 //! and counts how many seeds it takes for a check to fail. With `--shrink`, each failure is also
 //! shrunk and drawn, just as a real bug would be. See [`super::shrunk_failure`].
+//!
+//! That shows that the checks can fail. `--blind` shows whether random runs would find the bug
+//! without a scenario that was written for it. See [`super::blind`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
-use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
 use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
-use crate::report::{Runner, Violation, WorldKind};
+use crate::report::{RunOptions, Runner, Violation, WorldKind};
 use crate::scenario::{
     BadInput, Document, Plan, mutant_name, mutant_named, parse_duration, read_file,
 };
 
+use super::blind::{self, BlindSearch};
 use super::shrink::{SearchLimits, first_violation};
 use super::shrunk_failure::{EVENTS_MAX, ShrunkFailure, shrink_failure, table};
-use super::{EVERYTHING, Outcome, prepare_certificates, run_parallel, tool_error, world_of};
+use super::{
+    Outcome, prepare_certificates, read_profile, run_in_thread, run_parallel, tool_error, world_of,
+};
 
 /// The directory with scenarios written for one mutant each, named after it.
 const DIRECTED: &str = "scenarios/mutants";
@@ -34,9 +39,24 @@ pub(super) struct MutantsArgs {
     /// Test only this mutant. May be given several times.
     #[arg(long, value_parser = mutant_named)]
     only: Vec<Mutant>,
-    /// The profile for mutants that have no scenario in scenarios/mutants.
-    #[arg(long, default_value = EVERYTHING)]
-    profile: String,
+    /// Test only the mutants whose scenarios expect these violations, such as `I1,I3`.
+    #[arg(long, value_delimiter = ',', value_name = "CHECKS")]
+    invariants: Vec<String>,
+    /// Search with random runs instead of the mutants' own scenarios, and report the score.
+    #[arg(long, conflicts_with_all = ["shrink", "max_seeds"])]
+    blind: bool,
+    /// With --blind: the profile that draws the runs. Default: the whole generator.
+    #[arg(long, requires = "blind")]
+    profile: Option<String>,
+    /// With --blind: the CPU time after which a mutant counts as missed.
+    #[arg(long, value_parser = parse_duration, default_value = "5m", requires = "blind")]
+    budget: Duration,
+    /// With --blind: the seed of the first run.
+    #[arg(long, default_value_t = 1, requires = "blind")]
+    first_seed: u64,
+    /// With --blind: fail if fewer than this percentage of the mutants are caught.
+    #[arg(long, default_value_t = 0, requires = "blind", value_name = "PERCENT")]
+    floor: u8,
     /// Number of mutants to test in parallel.
     #[arg(long, default_value_t = NonZeroUsize::MIN)]
     jobs: NonZeroUsize,
@@ -87,16 +107,26 @@ pub struct SeedSearch {
 
 pub(super) fn mutants(runner: Runner, args: &MutantsArgs) -> Result<Outcome, BadInput> {
     let wanted = if args.only.is_empty() { Mutant::ALL.to_vec() } else { args.only.clone() };
+    let generator = read_profile(args.profile.as_deref())?;
     let mut scenarios = BTreeMap::new();
     for mutant in &wanted {
-        let own = format!("{DIRECTED}/{}.toml", mutant_name(*mutant));
-        let file = if Path::new(&own).exists() { own } else { args.profile.clone() };
-        scenarios.insert(*mutant, (read_file(&file)?, file));
+        let file = format!("{DIRECTED}/{}.toml", mutant_name(*mutant));
+        let document = read_file(&file)?;
+        if args.invariants.is_empty() || args.invariants.contains(&invariant_of(&document)) {
+            scenarios.insert(*mutant, (document, file));
+        }
+    }
+    if scenarios.is_empty() {
+        return Err(tool_error("no mutant is left by --invariants; write for example I1,I3"));
     }
     if args.max_seeds == 0 {
         return Err(tool_error("--max-seeds must be at least 1"));
     }
     prepare_certificates(WorldKind::Sockets)?;
+    if args.blind {
+        let mutants = scenarios.iter().map(|(mutant, (own, _))| (*mutant, invariant_of(own)));
+        return Ok(score_blind(runner, &generator, mutants.collect(), args));
+    }
     let mut results = Vec::new();
     let mut first_error = None;
     let (within, tries) = (args.within, args.tries);
@@ -117,7 +147,7 @@ pub(super) fn mutants(runner: Runner, args: &MutantsArgs) -> Result<Outcome, Bad
         let wanted = document.base().expect.violation.clone();
         Ok(MutantResult { mutant, scenario: file.clone(), wanted, detected, shrunk_failure })
     };
-    run_parallel(args.jobs.get(), wanted.into_iter(), work, |result| match result {
+    run_parallel(args.jobs.get(), scenarios.keys().copied(), work, |result| match result {
         Ok(result) => {
             print_result(&result, args.max_seeds);
             results.push(result);
@@ -133,6 +163,27 @@ pub(super) fn mutants(runner: Runner, args: &MutantsArgs) -> Result<Outcome, Bad
     }
     results.sort_by_key(|result| result.mutant);
     Ok(conclude(&results, args))
+}
+
+fn invariant_of(scenario: &Document) -> String {
+    scenario.base().expect.violation.clone().unwrap_or_default()
+}
+
+fn score_blind(
+    runner: Runner,
+    generator: &Document,
+    mutants: Vec<(Mutant, String)>,
+    args: &MutantsArgs,
+) -> Outcome {
+    let search =
+        BlindSearch { runner, generator, first_seed: args.first_seed, budget: args.budget };
+    let scores = search.run(mutants, args.jobs.get());
+    eprintln!("{}", blind::summary(&scores));
+    if args.json {
+        println!("{}", json!(scores));
+    }
+    let is_enough = blind::percent_caught(&scores) >= f64::from(args.floor);
+    if is_enough { Outcome::Clean } else { Outcome::Violation }
 }
 
 /// Prints the summary of all mutants.
@@ -196,7 +247,9 @@ pub fn search_seeds(
         kept.mutant = None;
         let plan = Plan { mutant: Some(mutant), ..kept.clone() };
         let world = world_of(&plan);
-        let Some(by) = first_violation(runner, &plan, world) else { continue };
+        let report = run_in_thread(runner, &plan, &RunOptions { world, ..RunOptions::default() });
+        let first = report.first_violation_for(wanted.map_or("", String::as_str));
+        let Some(by) = first.cloned() else { continue };
         if wanted.is_some_and(|wanted| by.invariant != *wanted) {
             search.other_checks.insert(by.invariant);
             continue;

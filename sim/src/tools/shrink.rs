@@ -14,7 +14,7 @@ use crate::shrink::{Trial, shrink};
 
 use super::failure::{SHRUNK, failure_file};
 use super::progress::Progress;
-use super::{Outcome, now, read_plan, run_in_thread, run_parallel, tool_error};
+use super::{Outcome, WorldArg, now, read_plan, run_in_thread, run_parallel, tool_error};
 
 /// Time limit of the search after a failed `run` or `sweep`.
 pub(super) const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -39,9 +39,8 @@ pub(super) struct ShrinkArgs {
     /// Number of runs in parallel.
     #[arg(long, default_value_t = NonZeroUsize::MIN)]
     jobs: NonZeroUsize,
-    /// How the members communicate.
-    #[arg(long, value_enum, default_value_t)]
-    world: WorldKind,
+    #[command(flatten)]
+    world: WorldArg,
 }
 
 /// The limits of a search.
@@ -67,11 +66,11 @@ pub(super) struct Shrunk {
 }
 
 pub(super) fn run(runner: Runner, args: &ShrinkArgs) -> Result<Outcome, BadInput> {
-    let world = args.world;
-    let plan = read_plan(&args.plan, world, "failing plans are saved in target/sim-failures")?;
-    let file = args.out.clone().unwrap_or_else(|| failure_file(&plan, args.world, SHRUNK));
+    let remedy = "failing plans are saved in target/sim-failures";
+    let (plan, world) = read_plan(&args.plan, args.world, remedy)?;
+    let file = args.out.clone().unwrap_or_else(|| failure_file(&plan, world, SHRUNK));
     let save = |shrunk: &Shrunk| {
-        write(&file, &plan, shrunk, args.world)
+        write(&file, &plan, shrunk, world)
             .map_err(|error| tool_error(format!("cannot write {}: {error}", file.display())))
     };
     let Some(violation) = first_violation(runner, &plan, world) else {
@@ -156,7 +155,7 @@ pub(super) fn write(
         plan.hash(),
         world.name(),
     );
-    fs::write(file, head + &shrunk.plan.to_toml())
+    fs::write(file, head + &shrunk.plan.to_short_toml())
 }
 
 /// Runs the plan. A violation that its file expects counts as well.

@@ -10,7 +10,7 @@ use crate::scenario::{BadInput, Plan};
 use crate::timeline::{overview_file, page};
 
 use super::shrink::without_expected_violation;
-use super::{Outcome, read_plan, run_in_thread, tool_error};
+use super::{Outcome, WorldArg, read_plan, run_in_thread, tool_error};
 
 #[derive(Args)]
 pub(super) struct TimelineArgs {
@@ -20,15 +20,14 @@ pub(super) struct TimelineArgs {
     /// page with the picture, the faults and the trace.
     #[arg(short, long, value_name = "FILE")]
     out: PathBuf,
-    /// How the members communicate.
-    #[arg(long, value_enum, default_value_t)]
-    world: WorldKind,
+    #[command(flatten)]
+    world: WorldArg,
 }
 
 pub(super) fn run(runner: Runner, args: &TimelineArgs) -> Result<Outcome, BadInput> {
     let remedy = "run a seed of it and draw the plan of that run";
-    let plan = read_plan(&args.plan, args.world, remedy)?;
-    let report = draw(runner, &plan, args.world, &args.out)
+    let (plan, world) = read_plan(&args.plan, args.world, remedy)?;
+    let report = draw(runner, &plan, world, &args.out)
         .map_err(|error| tool_error(format!("cannot write {}: {error}", args.out.display())))?;
     match report.violations.first() {
         Some(violation) => println!("{}: {violation}", args.out.display()),

@@ -81,7 +81,7 @@ fn a_target_that_can_never_exist_is_refused() {
     for (name, cluster, event, why) in [
         (
             "no-sync",
-            "",
+            "[cluster]\nmode = \"async\"\n",
             "fault = \"crash-loop\"\nprocess = \"postgres\"\nperiod = \"1s\"\nfor = \"9s\"\n\
              target = \"sync-standby\"",
             "`sync-standby` does not exist in async mode",
@@ -177,7 +177,7 @@ fn a_missing_file_is_refused_by_every_command() {
         &["sweep", "missing.toml", "--seeds", "1..2"],
         &["replay", "missing.toml"],
         &["determinism", "--profile", "missing.toml"],
-        &["mutants", "--profile", "missing.toml", "--only", "reuse-epoch"],
+        &["mutants", "--blind", "--profile", "missing.toml", "--only", "reuse-epoch"],
         &["shrink", "missing.toml"],
         &["timeline", "missing.toml", "-o", "missing.html"],
     ] {
@@ -194,7 +194,7 @@ fn one_bad_file_among_good_ones_stops_everything_before_it_begins() {
 
 #[test]
 fn commands_for_plans_refuse_a_profile() {
-    let text = format!("{HEAD}[swarm]\nnodes = [3]\nmodes = [\"async\"]\nstart = \"4s..56s\"\n");
+    let text = format!("{HEAD}[swarm]\n");
     let path = &file("profile.toml", &text);
     for arguments in [&["replay", path][..], &["shrink", path], &["timeline", path, "-o", "p.html"]]
     {
@@ -247,7 +247,7 @@ fn a_sweep_without_a_runnable_seed_is_refused_with_the_reason() {
                  answer = \"any\"\n";
     let path = &file("no-candidate.toml", &format!("{HEAD}{event}"));
     let arguments = ["sweep", path, "--world", "sockets", "--seeds", "1..3", "--json"];
-    let told = format!("{path}: none of these seeds can run with --world sockets: ");
+    let told = format!("{path}: none of these seeds can run in this world: ");
     assert_refused(&arguments, &told, "needs a target for a failover");
 }
 

@@ -7,7 +7,7 @@ use sim::report::{RunOptions, WorldKind};
 
 use super::house::{assert_repeatable, report, said_by_sim};
 
-const PROFILE: &str = "chaos/profiles/everything.toml";
+const PROFILE: &str = "chaos/profiles/failovers.toml";
 const SEEDS: [u64; 6] = [41, 42, 43, 44, 45, 46];
 
 fn trace_hash(seed: u64, canary: bool) -> u64 {

@@ -1,12 +1,21 @@
 //! Tests the output of `sim`: JSON, saved plans and timelines.
 
+use std::fs;
+use std::path::Path;
+use std::process::{Output, Stdio};
+
 use serde_json::json;
-use std::process::Stdio;
 
 use super::house::{root, said_by_sim, sim};
 
-/// The plan of one of these seeds has a failover without a target, which `sockets` cannot run.
-const SEEDS_OF_BOTH_KINDS: &str = "4..5";
+const HEAD: &str = "claim = \"c\"\nduration = \"3s\"\n";
+
+/// Writes a file for a test, and returns its path.
+fn file(name: &str, text: &str) -> String {
+    let path = format!("{}/{name}", env!("CARGO_TARGET_TMPDIR"));
+    fs::write(&path, text).expect("the directory exists");
+    path
+}
 
 #[track_caller]
 fn object(arguments: &[&str]) -> serde_json::Value {
@@ -34,43 +43,102 @@ fn run_replay_and_determinism_print_one_json_object() {
 /// Skipped seeds are listed with the reason, and do not count as runs.
 #[test]
 fn a_sweep_reports_the_seeds_that_its_world_cannot_run() {
-    let profile = "chaos/profiles/everything.toml";
-    let sweep = ["sweep", profile, "--seeds", SEEDS_OF_BOTH_KINDS, "--json"];
+    let event = "[[random_event]]\nat = \"1s\"\nprobability = 0.5\nfault = \"half-open\"";
+    let profile = file("half-open.toml", &format!("{HEAD}{event}\ntarget = \"one\"\n"));
+    let sweep = ["sweep", &profile, "--seeds", "1..8", "--json"];
     let everywhere = object(&sweep);
-    assert_eq!((everywhere["seeds"].as_u64(), &everywhere["skipped"]), (Some(2), &json!({})));
-    let sockets = object(&[&sweep[..], &["--world", "sockets"]].concat());
-    let why = "the HTTP interface needs a target for a failover";
-    assert_eq!((sockets["seeds"].as_u64(), &sockets["skipped"]), (Some(1), &json!({ why: 1 })));
+    assert_eq!((everywhere["runs"].as_u64(), &everywhere["skipped"]), (Some(8), &json!({})));
+    let messages = object(&[&sweep[..], &["--world", "messages"]].concat());
+    let skipped = messages["skipped"].as_object().expect("reasons").values();
+    let skipped: u64 = skipped.filter_map(serde_json::Value::as_u64).sum();
+    assert!(skipped > 0 && messages["runs"] == 8 - skipped, "{messages}");
+}
+
+/// The sweeps run in an empty directory, because the generator is built into the program.
+#[test]
+fn resumed_and_merged_shards_have_the_same_results_as_one_sweep() {
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("shards");
+    let _ = fs::remove_dir_all(&directory);
+    fs::create_dir_all(&directory).unwrap();
+    let run = |words: &str| {
+        let words: Vec<&str> = words.split(' ').collect();
+        sim(&words).current_dir(&directory).output().unwrap().status.code()
+    };
+    let results = |name: &str| {
+        let text = fs::read_to_string(directory.join(name)).unwrap();
+        let mut results: serde_json::Value = text.parse().unwrap();
+        results["cpu_ms"].take();
+        results
+    };
+    for words in [
+        "sweep --seeds 1..6 --jobs 2 --results whole.json",
+        "sweep --seeds 1..6 --shard 1/2 --results first.json",
+        "sweep --seeds 5 --results second.json",
+        "sweep --seeds 1..6 --shard 2/2 --results second.json",
+        "merge first.json second.json --results merged.json",
+    ] {
+        assert_eq!(run(words), Some(0), "{words}");
+    }
+    assert_eq!(results("merged.json"), results("whole.json"));
+    assert_eq!(results("merged.json")["runs"], 6);
+    assert_eq!(run("merge first.json whole.json"), Some(2), "no seed counts twice");
+    assert_eq!(run("sweep --mutant reuse-epoch --results whole.json"), Some(2), "another sweep");
+    assert_eq!(run("sweep --seeds 1..1000000000 --within 1s"), Some(0));
+}
+
+#[test]
+fn a_sweep_fails_if_a_check_applies_too_rarely() {
+    let profile = "[swarm]\nonly = [\"log-stall\"]\nlongest = [\"brief\"]\nlayouts = [\"one\"]";
+    let profile = file("harmless.toml", &format!("{HEAD}{profile}\n[floors]\nI3 = 1.0\n"));
+    let output = said_by_sim(&["sweep", &profile, "--seeds", "1..20"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("I3 applied in only 0.0%"));
+}
+
+#[test]
+fn a_blind_search_reports_its_score() {
+    let search = ["mutants", "--blind", "--only", "reuse-epoch", "--floor", "100", "--json"];
+    let scores = object(&search);
+    assert!(scores[0]["runs"].as_u64() >= Some(1) && scores[0]["caught_by"].is_string());
+    let output = said_by_sim(&[&search[..], &["--budget", "0s"]].concat());
+    assert_eq!(output.status.code(), Some(1));
+}
+
+#[test]
+fn the_trace_and_the_violation_have_the_times_of_the_plan() {
+    let event = "[[event]]\nat = \"1s\"\nfault = \"power-loss\"\ntarget = \"primary\"";
+    let scenario = file("clock.toml", &format!("{HEAD}{event}\n"));
+    for (detail, time) in [("--trace=brief", "1.000s"), ("--trace=all", "1.0000s")] {
+        let trace = String::from_utf8(said_by_sim(&["run", &scenario, detail]).stdout).unwrap();
+        let line = trace.lines().find(|line| line.contains("power loss: n")).expect("the fault");
+        assert!(line.trim_start().starts_with(time), "{line}");
+    }
 }
 
 #[test]
 fn a_sweep_does_not_fail_on_a_known_issue() {
-    let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("known-issues");
-    std::fs::create_dir_all(&directory).unwrap();
-    let file = directory.join("saved.toml").display().to_string();
-    let sweep_with = |expected: &str| {
-        let scenario = "claim = \"c\"\nduration = \"10s\"\n[expect]\nfailovers = 1\n";
-        std::fs::write(&file, format!("# Expected failure: {expected}\n{scenario}")).unwrap();
-        let known = directory.to_str().unwrap();
-        said_by_sim(&["sweep", &file, "--seeds", "1..2", "--no-shrink", "--known-issues", known])
-    };
-    assert_eq!(sweep_with("something else").status.code(), Some(1));
-    let output = sweep_with("0 failovers; expected 1");
+    let scenario = &file("calm.toml", &format!("{HEAD}[cluster]\nmode = \"async\"\n"));
+    let mutant = "leadership-stays-on-primary";
+    let output = sweep_with_known_issue(scenario, mutant, "something else");
+    assert_eq!(output.status.code(), Some(1));
+    let output = sweep_with_known_issue(scenario, mutant, "also the Raft leader");
     assert_eq!(output.status.code(), Some(0));
     assert!(String::from_utf8_lossy(&output.stderr).contains("known issue"));
 }
 
 #[test]
-fn a_known_issue_does_not_excuse_a_safety_violation() {
-    let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("vague-known-issues");
-    std::fs::create_dir_all(&directory).unwrap();
-    std::fs::write(directory.join("saved.toml"), "# Expected failure: at\n").unwrap();
-    let arguments = [
-        &["sweep", "scenarios/async/async-node-frozen.toml", "--seeds", "1..2"][..],
-        &["--mutant", "commit-fence-never-checks", "--no-shrink"],
-        &["--known-issues", directory.to_str().unwrap()],
-    ];
-    assert_eq!(said_by_sim(&arguments.concat()).status.code(), Some(1));
+fn a_known_issue_does_not_excuse_a_wrong_answer() {
+    let scenario = "scenarios/async/async-node-frozen.toml";
+    let output = sweep_with_known_issue(scenario, "commit-fence-never-checks", "at");
+    assert_eq!(output.status.code(), Some(1));
+}
+
+fn sweep_with_known_issue(scenario: &str, mutant: &str, expected: &str) -> Output {
+    let directory = format!("{}/{mutant}", env!("CARGO_TARGET_TMPDIR"));
+    fs::create_dir_all(&directory).unwrap();
+    file(&format!("{mutant}/saved.toml"), &format!("# Expected failure: {expected}\n"));
+    let options = ["--seeds", "1..2", "--no-shrink", "--known-issues", &directory];
+    said_by_sim(&[&["sweep", scenario, "--mutant", mutant][..], &options].concat())
 }
 
 /// Some of these seeds fail because of the mutant. The result must not depend on the number of
@@ -80,13 +148,14 @@ fn a_known_issue_does_not_excuse_a_safety_violation() {
 fn a_sweep_stops_at_the_lowest_failing_seed_with_any_number_of_jobs() {
     let ended = |jobs: &str| {
         let arguments = [
-            &["sweep", "chaos/profiles/everything.toml", "--mutant", "guard-never-fires"][..],
+            &["sweep", "--mutant", "reuse-epoch"][..],
             &["--seeds", "3..40", "--json", "--no-shrink", "--jobs", jobs],
         ];
         let output = said_by_sim(&arguments.concat());
         let said = serde_json::from_slice::<serde_json::Value>(&output.stdout);
         let said = said.expect("it is JSON");
-        let what = ["seeds", "failed_seeds", "states", "sometimes"].map(|key| said[key].clone());
+        let what =
+            ["seeds", "runs", "failed", "applied", "rare_states"].map(|key| said[key].clone());
         (output.status.code(), what)
     };
     let alone = ended("1");

@@ -38,6 +38,7 @@ fn every_scenario_is_valid_and_has_a_unique_claim() {
         let base = document.base();
         assert!(matches!(document, Document::Plan(_)), "{} is a profile", base.name);
         assert!(!base.events.is_empty(), "{} has no events", base.name);
+        assert_eq!(base.seed, 0, "{} has to hold for every seed, so it names none", base.name);
     }
 }
 

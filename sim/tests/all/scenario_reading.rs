@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
+use pg_replica_protocol::control::Settings;
 use sim::scenario::{Document, Fault, Plan, outside_guarantee, read};
 
 use super::house::document;
@@ -51,6 +53,7 @@ fn errors_are_one_sentence_with_line_and_column() {
     let event = |keys: &str| format!("{HEAD}[[event]]\nat = \"1s\"\n{keys}\n");
     let power_loss = event("fault = \"power-loss\"");
     let freeze = event("fault = \"freeze\"\nprocess = \"host\"\ntarget = \"primary\"");
+    let in_async_mode = |text: String| format!("{text}\n[cluster]\nmode = \"async\"\n");
     let cases: &[(String, &str)] = &[
         (format!("{HEAD}color = 1\n"), "x.toml:3:1: unknown key `color`"),
         ("claim = \"\"\nduration = \"5s\"".into(), "x.toml:1:9: `claim` is empty"),
@@ -71,8 +74,11 @@ fn errors_are_one_sentence_with_line_and_column() {
         ),
         (event("fault = \"meteor\""), "x.toml:5:9: unknown fault \"meteor\""),
         (freeze.replace("\"1s\"", "1"), "`at` must be a text"),
-        (freeze.replace("primary", "sync-standby"), "`sync-standby` does not exist in async mode"),
-        (format!("{freeze}with_clock = true"), "add `overlap = \"reported\"`"),
+        (
+            in_async_mode(freeze.replace("primary", "sync-standby")),
+            "`sync-standby` does not exist in async mode",
+        ),
+        (in_async_mode(format!("{freeze}with_clock = true")), "add `overlap = \"reported\"`"),
         (format!("{HEAD}[expect]\nprimary = \"node:9\"\n"), "member 9, which never exists"),
         (format!("{HEAD}[expect]\nviolation = \"I3\"\n"), "only allowed together with a [mutant]"),
         (format!("{HEAD}[mutant]\nname = \"gremlin\"\n"), "unknown mutant"),
@@ -85,13 +91,17 @@ fn errors_are_one_sentence_with_line_and_column() {
 #[test]
 fn an_error_is_found_at_any_depth_and_names_its_key() {
     let event = "[[event]]\nat = \"1s\"\nfault = \"request\"\nrequest = \"pause\"\n";
-    let budget = "[[swarm.fault]]\nfault = [\"loss\", \"reorder\"]\n";
+    let budget = "[[random_event]]\nfault = [\"loss\", \"reorder\"]\n";
     for (text, expected) in [
         ("[cluster]\nlease = \"1h\"", "4:9: `lease`: invalid duration"),
         ("[cluster]\nzones = [[1], [-2]]", "4:16: `zones` must be an integer"),
         ("[workload]\nreaders = 1\nwriter = 1", "5:1: unknown key `writer` in `[workload]`"),
         (&format!("{event}{event}for = \"1s\""), "11:7: this fault happens once"),
         (&format!("{budget}percent = \"1..101\""), "5:11: `percent` must be at most 100"),
+        ("[swarm]\nonly = [\"crash\", \"meteor\"]", "4:18: unknown name \"meteor\""),
+        ("[cluster]\nlease = [\"2s\", \"1h\"]\n[swarm]", "4:9: `lease`: invalid duration"),
+        ("[swarm]\n[floors]\nI99 = 0.1", "5:7: unknown check \"I99\""),
+        ("[cluster]\nzones = [[1], [2]]\nround_trips.1-3 = \"1s\"", "5:19: `1-3` must name"),
         (&format!("{budget}percent = 1\nto = \"x\""), "6:6: `to`: unknown target"),
     ] {
         assert_error(&format!("{HEAD}{text}"), expected);
@@ -120,6 +130,37 @@ fn a_generated_plan_is_read_from_its_file_unchanged() {
 }
 
 #[test]
+fn a_short_file_has_the_same_plan_without_the_default_values() {
+    let event = "[[event]]\nat = \"1s\"\nfault = \"freeze\"\nprocess = \"host\"\ntarget = \"one\"";
+    let full = plan(&format!("{HEAD}[cluster]\nlease = \"2s\"\n{event}"));
+    let short = full.to_short_toml();
+    assert_eq!(plan(&short), full);
+    let keys = short.lines().filter_map(|line| Some(line.split_once(" = ")?.0)).sorted();
+    let needed = "at claim duration fault lease name process target version";
+    assert_eq!(keys.collect_vec().join(" "), needed);
+}
+
+#[test]
+fn a_scenario_has_the_settings_of_the_product_by_default() {
+    let (cluster, settings) = (plan(HEAD).cluster, Settings::default());
+    assert_eq!((cluster.mode, cluster.timing), (settings.mode, settings.timing));
+    assert_eq!(cluster.max_lag_bytes, settings.max_lag_bytes);
+}
+
+/// The parser lists all names in its error.
+#[test]
+fn the_generator_draws_every_fault_and_every_request() {
+    let profile = document("chaos/profiles/everything.toml");
+    let drawn: String = (0..6_000).map(|seed| profile.plan(seed).to_toml()).collect();
+    for (key, keys) in [("fault", "fault"), ("request", "fault = \"request\"\nrequest")] {
+        let error = error(&format!("{HEAD}[[event]]\nat = \"1s\"\n{keys} = \"?\""));
+        let (_, names) = error.split_once("expected one of ").expect("a list of names");
+        let is_missing = |name: &&str| !drawn.contains(&format!("{key} = \"{name}\""));
+        assert_eq!(names.split(", ").filter(is_missing).collect_vec(), [""; 0]);
+    }
+}
+
+#[test]
 fn the_guarantee_covers_every_generated_plan() {
     let profile = document("chaos/profiles/everything.toml");
     let mut hashes = std::collections::BTreeSet::new();
@@ -133,9 +174,8 @@ fn the_guarantee_covers_every_generated_plan() {
 
 #[test]
 fn a_range_of_clock_rates_across_zero_always_gives_a_fault() {
-    let text = "claim = \"c\"\nduration = \"10s\"\n[swarm]\nnodes = [3]\nmodes = [\"async\"]\n\
-                start = \"1s..9s\"\n[[swarm.fault]]\nfault = \"clock-rate\"\ntarget = \"all\"\n\
-                ppm = \"-1..1\"\n";
+    let text = "claim = \"c\"\nduration = \"10s\"\n[[random_event]]\nat = \"1s..9s\"\n\
+                fault = \"clock-rate\"\ntarget = \"all\"\nppm = \"-1..1\"\n";
     let profile = sim::scenario::read("rates.toml", text).expect("a profile");
     for seed in 0..50 {
         assert_eq!(profile.plan(seed).events.len(), 1, "{seed}");

@@ -15,7 +15,7 @@ use harness::lab::host_address;
 use itertools::Itertools;
 use pg_replica_cli::config::{ConfigFile, LogFormat, LogLevel, MemberConfig, SettingsConfig};
 use pg_replica_protocol::control::{MemberKind, RequestOutcome};
-use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
+use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime, millis};
 use sim::scenario::{ClusterRequest, Process};
 
 use super::{
@@ -120,6 +120,9 @@ impl NodeCluster {
                 timing: cluster.timing.clone(),
             };
         }
+        config.raft.heartbeat_ms = millis(cluster.raft_heartbeat);
+        config.raft.election_min_ms = millis(cluster.raft_election_min);
+        config.raft.election_max_ms = millis(cluster.raft_election_max);
         config.log.format = LogFormat::Json;
         config.log.level = match self.log {
             LogDetail::EveryRaftEntry => LogLevel::Debug,

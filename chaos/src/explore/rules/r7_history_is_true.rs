@@ -1,22 +1,15 @@
 //! **R7 the history is true.** The outages in `history` match what the clients saw to within 0.5 s.
 //!
-//! Each round is checked from the start of the fault until the cluster has recovered. Every outage
-//! seen by clients must appear in the history, and vice versa. An outage need not be recorded if
+//! Each round is checked from the start of the fault until the cluster has recovered. The check
+//! itself is the simulator's (`sim::invariants::history_error`). An outage need not be recorded if
 //! only new connections fail and existing sessions can still commit. The same applies if the
 //! primary keeps its role and a local client can still commit. In that situation, the cluster
 //! cannot distinguish a blocked port from a broken link between members.
-//!
-//! An outage that is marked "at least" may have begun earlier, and one that is marked "at most" may
-//! have begun later. The bound itself must hold.
-
-use std::time::Duration;
 
 use pg_replica_protocol::control::Accuracy;
+use sim::invariants::{CommitTimes, history_error};
 
-use super::seconds;
-use crate::explore::record::{self, RESOLUTION, Record, Round, Span};
-
-const ERROR_MAX: Duration = Duration::from_millis(500);
+use crate::explore::record::{RESOLUTION, Record, Round, Span};
 
 pub(super) fn check(record: &Record) -> Option<String> {
     match record.history.as_ref()? {
@@ -27,41 +20,23 @@ pub(super) fn check(record: &Record) -> Option<String> {
 
 fn check_round(record: &Record, round: &Round, history: &[(Span, Accuracy)]) -> Option<String> {
     let whole = Span { from: round.fault_span.from, to: round.ended };
-    let longest = |(span, accuracy): &(Span, Accuracy)| match accuracy {
-        Accuracy::AtLeast => Span { from: span.from.min(whole.from), ..*span },
-        Accuracy::Measured | Accuracy::AtMost => *span,
-    };
-    let reported: &[Span] = &history.iter().map(longest).collect::<Vec<_>>();
-    let gaps_in = |commits: &[Duration], within| {
-        let all = record::gaps(commits, within).into_iter();
-        all.filter(|gap| gap.length() > RESOLUTION).collect::<Vec<_>>()
-    };
-    let gaps = |within| gaps_in(&record.commits, within);
     let may_side = round.spares_open_sessions || round.primary_stayed;
     let luckiest = if may_side { &record.all_commits } else { &record.commits };
-    let is_off = |span: Span, others: &[Span]| {
-        span.length().saturating_sub(span.covered_by(others)) > ERROR_MAX + record.uncertainty(span)
+    let commits = CommitTimes {
+        ordinary: &record.commits,
+        luckiest,
+        stalls: &record.stalls,
+        resolution: RESOLUTION,
+        unrecorded: RESOLUTION,
     };
-    let fault = &round.fault;
-    if let Some(gap) = gaps_in(luckiest, whole).into_iter().find(|gap| is_off(*gap, reported)) {
-        let (length, known) = (seconds(gap.length()), seconds(gap.covered_by(reported)));
-        return Some(format!(
-            "after {fault} no client could write for {length}, and the history has {known} of that"
-        ));
-    }
-    let certain = history.iter().filter(|(_, accuracy)| *accuracy != Accuracy::AtMost);
-    let mut in_round =
-        certain.map(|(span, _)| span).filter(|it| !whole.covered_by(&[**it]).is_zero());
-    let invented = in_round.find(|outage| is_off(**outage, &gaps(**outage)))?;
-    let seen = gaps(*invented);
-    let (length, real) = (seconds(invented.length()), seconds(invented.covered_by(&seen)));
-    Some(format!(
-        "after {fault} the history has an outage of {length}, and clients saw {real} of that"
-    ))
+    let (_, what) = history_error(history, whole, commits)?;
+    Some(format!("after {} {what}", round.fault))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::super::testing::{broken, run_with_outage, span};
     use super::*;
 

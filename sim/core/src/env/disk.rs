@@ -23,6 +23,8 @@ const EBADF: i32 = 9;
 /// "No space left on device".
 const ENOSPC: i32 = 28;
 
+const TYPICAL_SYNC: Duration = Duration::from_micros(2_500);
+
 /// The disk of a host. Its clones are the same disk.
 #[derive(Clone)]
 pub struct SimDisk(Arc<Inner>);
@@ -215,6 +217,17 @@ impl SimDisk {
         if faults.failing_writes { Err(io::Error::from_raw_os_error(EIO)) } else { Ok(()) }
     }
 
+    /// The same, and waits for the sync.
+    pub async fn sync_small_file(&self) -> io::Result<()> {
+        let slow = self.state().faults.slow;
+        if slow > 1.0 {
+            sleep_until_true(true_now() + TYPICAL_SYNC.mul_f64(slow)).await;
+        }
+        self.write_small_file().await?;
+        let fails = self.state().faults.failing_syncs;
+        if fails { Err(io::Error::from_raw_os_error(EIO)) } else { Ok(()) }
+    }
+
     /// The number of the current stall; `None` if the disk is not stalled.
     #[must_use]
     pub fn current_stall(&self) -> Option<u64> {
@@ -396,10 +409,9 @@ impl redb::StorageBackend for SimFile {
     }
 
     fn sync_data(&self) -> Result<(), io::Error> {
-        const TYPICAL: Duration = Duration::from_micros(2_500);
         const WORST: Duration = Duration::from_millis(60);
         let stream = &self.disk.0.stream;
-        let cost = stream.long_tail(TYPICAL, WORST);
+        let cost = stream.long_tail(TYPICAL_SYNC, WORST);
         let barrier = {
             let mut state = self.disk.state();
             state.next_barrier += 1;

@@ -30,7 +30,7 @@ use crate::record::facts::{Acknowledged, Row};
 use crate::record::sometimes::{RareState, Reached};
 
 use super::view::Exemptions;
-use super::{Findings, Invariant, ServerView, WorldView};
+use super::{Check, Findings, ServerView, WorldView};
 
 /// The first acknowledged commit of an epoch.
 #[derive(Clone, Copy, Debug)]
@@ -93,16 +93,12 @@ impl SingleWriter {
             .or_insert(FirstAcknowledgment { at: ack.at, server: ack.server });
         if first.server != ack.server {
             findings.add_violation(
-                Invariant::I1,
+                Check::I1,
                 ack.at,
                 format!(
-                    "{} acknowledged {} in {}, in which {} has acknowledged commits since \
-                     {:.3}s: an epoch has one writer",
-                    ack.server,
-                    ack.row,
-                    ack.epoch,
-                    first.server,
-                    first.at.as_secs_f64()
+                    "{} acknowledged {} in {}, in which {} has acknowledged commits: an epoch has \
+                     one writer",
+                    ack.server, ack.row, ack.epoch, first.server
                 ),
             );
         }
@@ -130,7 +126,7 @@ impl SingleWriter {
             findings.late();
             return true;
         }
-        findings.add_violation(Invariant::I1, ack.at, what);
+        findings.add_violation(Check::I1, ack.at, what);
         false
     }
 
@@ -173,7 +169,7 @@ impl SingleWriter {
             newest.node,
             epoch_name(newest.primary_epoch)
         );
-        findings.add_violation(Invariant::I1, at, what);
+        findings.add_violation(Check::I1, at, what);
     }
 }
 
@@ -220,17 +216,13 @@ mod tests {
     #[test]
     fn a_commit_of_an_earlier_epoch_is_reported() {
         let findings = after_newer(&commit(30, 1, 1, 3), &Exemptions::default());
-        assert_violation(
-            &findings,
-            Invariant::I1,
-            "10 ms after n2 had acknowledged a commit of e2",
-        );
+        assert_violation(&findings, Check::I1, "10 ms after n2 had acknowledged a commit of e2");
     }
 
     #[test]
     fn two_writers_in_one_epoch_are_reported() {
         let findings = after_newer(&commit(30, 3, 2, 3), &Exemptions::default());
-        assert_violation(&findings, Invariant::I1, "in which n2 has acknowledged");
+        assert_violation(&findings, Check::I1, "in which n2 has acknowledged");
     }
 
     #[test]
@@ -252,13 +244,13 @@ mod tests {
         assert_eq!(findings.overlap_longest, ms(600));
         check.check_servers(ms(1_001), &both, &frozen(), &mut findings);
         check.check_servers(ms(1_100), &both, &frozen(), &mut findings);
-        assert_violation(&findings, Invariant::I1, "n1 as primary of e1 could acknowledge");
+        assert_violation(&findings, Check::I1, "n1 as primary of e1 could acknowledge");
     }
 
     #[test]
     fn a_commit_that_waited_for_standbys_is_never_exempt() {
         let findings = after_newer(&sync_commit(30, 1, 1, 3), &frozen());
-        assert_violation(&findings, Invariant::I1, "n1 acknowledged");
+        assert_violation(&findings, Check::I1, "n1 acknowledged");
     }
 
     #[test]
@@ -273,7 +265,7 @@ mod tests {
         assert_eq!(reached.count(RareState::CommitAcknowledgedLate), 1);
         let other = sync_commit(31, 1, 1, 4);
         check.acknowledged(&other, &exemptions, &mut reached, &mut findings);
-        assert_violation(&findings, Invariant::I1, "n1 acknowledged");
+        assert_violation(&findings, Check::I1, "n1 acknowledged");
     }
 
     #[test]
@@ -284,7 +276,7 @@ mod tests {
         check.check_servers(ms(200), &both, &Exemptions::default(), &mut findings);
         assert_violation(
             &findings,
-            Invariant::I1,
+            Check::I1,
             "n1 as primary of e1 could acknowledge commits at the same time as n2",
         );
     }

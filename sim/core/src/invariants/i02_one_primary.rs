@@ -27,7 +27,7 @@ use pg_replica_protocol::postgres::TimelineOrigin;
 
 use crate::record::facts::{Acknowledged, Row};
 
-use super::{Findings, Invariant};
+use super::{Check, Findings};
 
 #[derive(Debug)]
 struct TimelineCreation {
@@ -79,9 +79,10 @@ impl OnePrimary {
         let Some(primary) = state.elected.primary else { return };
         let epoch = state.elected.epoch;
         let known = *self.elected.entry(epoch).or_insert(primary);
+        findings.applies_if(Check::I2, self.elected.len() > 1);
         if known != primary {
             findings.add_violation(
-                Invariant::I2,
+                Check::I2,
                 at,
                 format!("{epoch} has two elected primaries, {known} and {primary}"),
             );
@@ -90,7 +91,7 @@ impl OnePrimary {
             && record.primary != primary
         {
             findings.add_violation(
-                Invariant::I2,
+                Check::I2,
                 at,
                 format!(
                     "the timeline of {epoch} was created by {}, not by the elected {primary}",
@@ -115,7 +116,7 @@ impl OnePrimary {
             if before.has_no_primary() { commands.div_ceil(2) } else { commands / 2 };
         if new < old || new.0 - old.0 > elections_max {
             findings.add_violation(
-                Invariant::I2,
+                Check::I2,
                 at,
                 format!(
                     "the epoch went from {old} to {new} within {commands} commands; every election \
@@ -125,7 +126,7 @@ impl OnePrimary {
         }
         if new == old && before.has_no_primary() && !after.has_no_primary() && old != Epoch(0) {
             let what = format!("{old} had ended, and has an elected primary again");
-            findings.add_violation(Invariant::I2, at, what);
+            findings.add_violation(Check::I2, at, what);
         }
     }
 
@@ -135,7 +136,7 @@ impl OnePrimary {
             let known = self.system_id.map(|(system_id, _)| system_id).or(self.acknowledged);
             if known.is_some_and(|known| known != database) {
                 let what = format!("{} acknowledged {} in another database", ack.server, ack.row);
-                findings.add_violation(Invariant::I2, ack.at, what);
+                findings.add_violation(Check::I2, ack.at, what);
             }
             self.acknowledged.get_or_insert(database);
         }
@@ -150,7 +151,7 @@ impl OnePrimary {
                 ack.server, ack.row, ack.epoch
             ),
         };
-        findings.add_violation(Invariant::I2, ack.at, what);
+        findings.add_violation(Check::I2, ack.at, what);
     }
 
     pub(super) fn timeline_created(
@@ -164,7 +165,7 @@ impl OnePrimary {
         let known = self.creations.entry(origin.timeline).or_insert(creation);
         if known.server != server || known.origin != origin || known.has_commits {
             findings.add_violation(
-                Invariant::I2,
+                Check::I2,
                 at,
                 format!(
                     "{} was created twice: by {} in {} at {} and by {server} in {} at {}",
@@ -190,14 +191,14 @@ impl OnePrimary {
         self.databases.insert((server, epoch), system_id);
         if self.system_id.is_some_and(|(known, since)| epoch >= since && known != system_id) {
             findings.add_violation(
-                Invariant::I2,
+                Check::I2,
                 at,
                 format!("{server} is primary in {epoch} with another database than the cluster's"),
             );
         }
         if !history.is_sorted_by_key(|origin| origin.start_lsn) {
             findings.add_violation(
-                Invariant::I2,
+                Check::I2,
                 at,
                 format!(
                     "{server} is primary, but in its history a timeline begins before its parent"
@@ -209,7 +210,7 @@ impl OnePrimary {
             && creation.server != server
         {
             findings.add_violation(
-                Invariant::I2,
+                Check::I2,
                 at,
                 format!(
                     "{server} writes on {} of {}, which {} created",
@@ -221,7 +222,7 @@ impl OnePrimary {
             let has_other_rows = !rows.starts_with(&last_starts.rows);
             if last_starts.server != server || has_other_rows {
                 findings.add_violation(
-                    Invariant::I2,
+                    Check::I2,
                     at,
                     format!(
                         "{server} continues {} of {}, which {} had continued with other rows",
@@ -266,7 +267,7 @@ mod tests {
         check.control(ms(3), &state(4, 2, Some(2)), &mut findings);
         assert_no_violation(&findings);
         check.control(ms(4), &state(5, 2, Some(3)), &mut findings);
-        assert_violation(&findings, Invariant::I2, "e2 has two elected primaries, n2 and n3");
+        assert_violation(&findings, Check::I2, "e2 has two elected primaries, n2 and n3");
     }
 
     #[test]
@@ -277,7 +278,7 @@ mod tests {
         let history = [origin(2, 2, 100), origin(3, 3, 60)];
         let primary = NewPrimary { epoch: Epoch(3), history: &history, ..new_primary(1, 7, &[]) };
         check.became_primary(ms(2), &primary, &mut findings);
-        assert_violation(&findings, Invariant::I2, "a timeline begins before its parent");
+        assert_violation(&findings, Check::I2, "a timeline begins before its parent");
     }
 
     #[test]
@@ -290,7 +291,7 @@ mod tests {
         OnePrimary::control_changed(ms(1), &ended, &state(8, 3, Some(2)), &mut findings);
         assert_no_violation(&findings);
         OnePrimary::control_changed(ms(1), &ended, &state(6, 3, Some(2)), &mut findings);
-        assert_violation(&findings, Invariant::I2, "from e1 to e3 within 1 commands");
+        assert_violation(&findings, Check::I2, "from e1 to e3 within 1 commands");
     }
 
     #[test]
@@ -302,11 +303,7 @@ mod tests {
             &state(6, 1, Some(2)),
             &mut findings,
         );
-        assert_violation(
-            &findings,
-            Invariant::I2,
-            "e1 had ended, and has an elected primary again",
-        );
+        assert_violation(&findings, Check::I2, "e1 had ended, and has an elected primary again");
     }
 
     #[test]
@@ -316,7 +313,7 @@ mod tests {
         check.acknowledged(&commit(2, 1, 1, 1), &mut findings);
         assert_no_violation(&findings);
         check.acknowledged(&commit(3, 2, 1, 2), &mut findings);
-        assert_violation(&findings, Invariant::I2, "whose elected primary is n1");
+        assert_violation(&findings, Check::I2, "whose elected primary is n1");
     }
 
     #[test]
@@ -327,7 +324,7 @@ mod tests {
         check.timeline_created(ms(2), NodeId(2), origin(3, 3, 90), &mut findings);
         assert_no_violation(&findings);
         check.timeline_created(ms(3), NodeId(2), origin(2, 4, 100), &mut findings);
-        assert_violation(&findings, Invariant::I2, "created twice: by n1 in e2 at 0/64 and by n2");
+        assert_violation(&findings, Check::I2, "created twice: by n1 in e2 at 0/64 and by n2");
     }
 
     #[test]
@@ -337,7 +334,7 @@ mod tests {
         check.became_primary(ms(2), &new_primary(1, 7, &rows(&[1, 2, 3])), &mut findings);
         assert_no_violation(&findings);
         check.became_primary(ms(3), &new_primary(1, 7, &rows(&[1, 2, 4])), &mut findings);
-        assert_violation(&findings, Invariant::I2, "with other rows");
+        assert_violation(&findings, Check::I2, "with other rows");
     }
 
     #[test]
@@ -349,7 +346,7 @@ mod tests {
         check.became_primary(ms(1), &new_primary(1, 7, &[]), &mut findings);
         assert_no_violation(&findings);
         check.became_primary(ms(2), &new_primary(1, 8, &[]), &mut findings);
-        assert_violation(&findings, Invariant::I2, "with another database");
+        assert_violation(&findings, Check::I2, "with another database");
     }
 
     #[test]
@@ -367,6 +364,6 @@ mod tests {
         check.became_primary(ms(3), &primary, &mut findings);
         assert_no_violation(&findings);
         check.acknowledged(&commit(4, 1, 1, 1), &mut findings);
-        assert_violation(&findings, Invariant::I2, "in another database");
+        assert_violation(&findings, Check::I2, "in another database");
     }
 }

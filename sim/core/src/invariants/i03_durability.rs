@@ -30,7 +30,7 @@ use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::record::facts::{Acknowledged, Row, UnacknowledgedRow};
 
-use super::{Findings, Invariant};
+use super::{Check, Findings};
 
 #[derive(Clone, Copy, Debug)]
 struct DurableRow {
@@ -138,7 +138,7 @@ impl Durability {
         findings: &mut Findings,
     ) {
         let what = format!("a copy of {of} streams from {primary}, and confirms commits as {of}");
-        findings.add_violation(Invariant::I3, at, what);
+        findings.add_violation(Check::I3, at, what);
     }
 
     pub(super) fn control(&mut self, at: Duration, state: &ControlState) {
@@ -168,7 +168,7 @@ impl Durability {
                  and the members require {least}",
                 ack.server, ack.row, ack.epoch
             );
-            findings.add_violation(Invariant::I3, ack.at, what);
+            findings.add_violation(Check::I3, ack.at, what);
         }
         if confirmations > 0 || least > 0 {
             let how = "acknowledged";
@@ -182,7 +182,7 @@ impl Durability {
         if let Some(joining) = self.joining.first() {
             let what =
                 format!("{joining} joined the cluster and was never counted as a member with data");
-            findings.add_violation(Invariant::I3, at, what);
+            findings.add_violation(Check::I3, at, what);
         }
         if let Some((epoch, least)) = self.required.least.last_key_value()
             && let least = self.required.recorded.map_or(*least, |recorded| recorded.min(*least))
@@ -192,7 +192,7 @@ impl Durability {
                 "in {epoch} commits still need only {least} standby confirmations instead of {}",
                 self.required.now
             );
-            findings.add_violation(Invariant::I3, at, what);
+            findings.add_violation(Check::I3, at, what);
         }
     }
 
@@ -226,6 +226,8 @@ impl Durability {
             if durable.epoch > epoch {
                 continue;
             }
+            let is_inherited = durable.epoch < epoch && !self.asynchronous_now;
+            findings.applies_if(Check::I3, is_inherited);
             if present.contains(row) {
                 durable.epoch = epoch;
             } else {
@@ -249,15 +251,15 @@ impl Durability {
         }
         if let Some((row, durable)) = first_lost {
             findings.add_violation(
-                Invariant::I3,
+                Check::I3,
                 at,
                 format!(
                     "{server} became primary of {epoch} without {lost} rows that must survive; \
-                     one is {row}, {} by {} at {:.3}s in {}",
+                     one is {row}, {} by {} in {}, {} ms earlier",
                     durable.how,
                     durable.server,
-                    durable.at.as_secs_f64(),
-                    durable.epoch
+                    durable.epoch,
+                    at.saturating_sub(durable.at).as_millis()
                 ),
             );
         }
@@ -303,7 +305,7 @@ mod tests {
         let mut check = Durability::default();
         check.acknowledged(&sync_commit(10, 1, 1, 1), &mut Findings::default());
         check.acknowledged(&sync_commit(11, 1, 1, 2), &mut Findings::default());
-        assert_violation(&next_primary(&mut check, 2, &[1]), Invariant::I3, "without 1 rows");
+        assert_violation(&next_primary(&mut check, 2, &[1]), Check::I3, "without 1 rows");
     }
 
     #[test]
@@ -312,7 +314,7 @@ mod tests {
         check.read(ms(10), NodeId(1), Epoch(1), &unacknowledged(4, 1));
         assert_violation(
             &next_primary(&mut check, 2, &[]),
-            Invariant::I3,
+            Check::I3,
             "returned to a reader by n1",
         );
     }
@@ -331,7 +333,7 @@ mod tests {
         check.read(ms(4), NodeId(1), Epoch(1), &unacknowledged(5, 0));
         check.control(ms(5), &quorum_sync(4, &[any_one(1, &[2, 3])]));
         check.read(ms(6), NodeId(1), Epoch(1), &unacknowledged(6, 0));
-        assert_violation(&next_primary(&mut check, 2, &[5]), Invariant::I3, "without 1 rows");
+        assert_violation(&next_primary(&mut check, 2, &[5]), Check::I3, "without 1 rows");
     }
 
     #[test]
@@ -344,8 +346,8 @@ mod tests {
         check.control(ms(2), &alone);
         assert_no_violation(&acknowledged(&mut check, &commit(3, 1, 1, 1)));
         check.control(ms(4), &quorum_sync(4, &usual));
-        assert_violation(&acknowledged(&mut check, &commit(5, 1, 1, 2)), Invariant::I3, "after 0");
-        assert_violation(&next_primary(&mut check, 2, &[2]), Invariant::I3, "without 1 rows");
+        assert_violation(&acknowledged(&mut check, &commit(5, 1, 1, 2)), Check::I3, "after 0");
+        assert_violation(&next_primary(&mut check, 2, &[2]), Check::I3, "without 1 rows");
     }
 
     #[test]
@@ -359,11 +361,7 @@ mod tests {
     fn a_restart_in_the_same_epoch_must_keep_the_rows() {
         let mut check = Durability::default();
         check.acknowledged(&sync_commit(10, 2, 1, 1), &mut Findings::default());
-        assert_violation(
-            &next_primary(&mut check, 1, &[]),
-            Invariant::I3,
-            "n2 became primary of e1",
-        );
+        assert_violation(&next_primary(&mut check, 1, &[]), Check::I3, "n2 became primary of e1");
     }
 
     #[test]
@@ -413,7 +411,7 @@ mod tests {
         let findings = acknowledged(&mut check, &commit(12, 1, 1, 3));
         assert_violation(
             &findings,
-            Invariant::I3,
+            Check::I3,
             "after 0 standby confirmations; the mode and the members require 1",
         );
     }
@@ -429,13 +427,13 @@ mod tests {
         check.finish(ms(11), &mut findings);
         assert_violation(
             &findings,
-            Invariant::I3,
+            Check::I3,
             "in e1 commits still need only 0 standby confirmations instead of 1",
         );
         check.control(ms(12), &quorum_sync(5, &[any_one(1, &[2, 3])]));
         assert_no_violation(&acknowledged(&mut check, &sync_commit(13, 1, 1, 2)));
         let findings = acknowledged(&mut check, &commit(14, 1, 1, 3));
-        assert_violation(&findings, Invariant::I3, "require 1");
+        assert_violation(&findings, Check::I3, "require 1");
     }
 
     #[test]
@@ -449,7 +447,7 @@ mod tests {
         cluster.joining.insert(NodeId(3));
         check.control(ms(2), &cluster);
         check.finish(ms(11), &mut findings);
-        assert_violation(&findings, Invariant::I3, "n3 joined the cluster and was never counted");
+        assert_violation(&findings, Check::I3, "n3 joined the cluster and was never counted");
     }
 
     #[test]
@@ -460,7 +458,7 @@ mod tests {
         next.elected.epoch = Epoch(2);
         check.control(ms(2), &next);
         let findings = acknowledged(&mut check, &commit(12, 2, 2, 3));
-        assert_violation(&findings, Invariant::I3, "require 1");
+        assert_violation(&findings, Check::I3, "require 1");
     }
 
     #[test]
@@ -475,7 +473,7 @@ mod tests {
         back.elected.epoch = Epoch(2);
         check.control(ms(60), &back);
         check.acknowledged(&sync_commit(61, 2, 2, 2), &mut Findings::default());
-        assert_violation(&next_primary(&mut check, 3, &[]), Invariant::I3, "in e2");
+        assert_violation(&next_primary(&mut check, 3, &[]), Check::I3, "in e2");
     }
 
     #[test]
@@ -492,6 +490,6 @@ mod tests {
         check.control(ms(20), &forced);
         assert_no_violation(&next_primary(&mut check, 2, &[1]));
         assert_eq!(check.given_up_rows, 1);
-        assert_violation(&next_primary(&mut check, 3, &[]), Invariant::I3, "without 1 rows");
+        assert_violation(&next_primary(&mut check, 3, &[]), Check::I3, "without 1 rows");
     }
 }

@@ -23,7 +23,7 @@ use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, TimelineOrigin};
 
 use crate::record::facts::{Acknowledged, Row};
 
-use super::{Findings, Invariant};
+use super::{Check, Findings, WorldView};
 
 /// How old a WAL position can be when it is reported, because observing PostgreSQL takes time.
 const POSITION_AGE_MAX: Duration = OBSERVE_TIMEOUT;
@@ -69,6 +69,23 @@ impl BoundedLoss {
         self.forced_epochs.extend(state.forced_quorum.as_ref().map(|recovery| recovery.epoch));
     }
 
+    /// Notes whether an election could choose a standby that lacks too much WAL.
+    pub(super) fn check_servers(
+        &self,
+        control: &ControlState,
+        view: &WorldView,
+        findings: &mut Findings,
+    ) {
+        if !self.is_async || !control.has_no_primary() {
+            return;
+        }
+        let newest = self.commits.values().map(|commit| (commit.epoch, commit.lsn)).max();
+        let Some((_, acknowledged)) = newest else { return };
+        let mut ends = view.servers.iter().filter_map(|server| server.position);
+        let bound = control.settings.max_lag_bytes;
+        findings.applies_if(Check::I4, ends.any(|it| acknowledged.ahead_of(it.flush_lsn) > bound));
+    }
+
     /// An election has taken effect. `state` is the newest control state, before or after it.
     pub(super) fn elected(
         &mut self,
@@ -83,7 +100,7 @@ impl BoundedLoss {
         }
         let Some(Some(chosen)) = reports.get(primary) else {
             findings.add_violation(
-                Invariant::I4,
+                Check::I4,
                 at,
                 format!(
                     "{primary} was elected after {after} without having reported its WAL position"
@@ -100,7 +117,7 @@ impl BoundedLoss {
             && position > *chosen
         {
             findings.add_violation(
-                Invariant::I4,
+                Check::I4,
                 at,
                 format!(
                     "{primary} was elected after {after} with WAL up to {chosen}, although {node} \
@@ -170,7 +187,7 @@ impl BoundedLoss {
             |commit: &Commit| commit.is_async && commit.epoch >= self.last_lossy_epoch;
         if let Some((row, _)) = lost.iter().find(|(_, commit)| is_concealed(commit)) {
             let what = format!("{server} lost {row} in {epoch}, but last_lossy_epoch is too old");
-            findings.add_violation(Invariant::I4, at, what);
+            findings.add_violation(Check::I4, at, what);
         }
         self.lost_rows += lost.len() as u64;
         self.loss_bytes_max = self.loss_bytes_max.max(all);
@@ -180,7 +197,7 @@ impl BoundedLoss {
             && !was_forced
         {
             findings.add_violation(
-                Invariant::I4,
+                Check::I4,
                 at,
                 format!(
                     "{server} became primary of {epoch} and lost {} acknowledged rows: \
@@ -207,7 +224,7 @@ impl BoundedLoss {
             .filter(|(row, commit)| commit.epoch <= epoch && !present.contains(row));
         if let Some((row, commit)) = missing.next() {
             findings.add_violation(
-                Invariant::I4,
+                Check::I4,
                 at,
                 format!(
                     "{} acknowledged rows are missing on {server}, the last primary, although no \
@@ -291,7 +308,7 @@ mod tests {
         check.elected(ms(1), &elect(2, &[(2, 100), (3, 100)]), &promoted(10), &mut findings);
         assert_no_violation(&findings);
         check.elected(ms(1), &elect(3, &[(2, 101), (3, 100)]), &promoted(10), &mut findings);
-        assert_violation(&findings, Invariant::I4, "although n2 had reported");
+        assert_violation(&findings, Check::I4, "although n2 had reported");
     }
 
     #[test]
@@ -313,9 +330,9 @@ mod tests {
     #[test]
     fn a_loss_above_max_lag_is_reported() {
         let (_, findings) = failover(299, Some(9_000));
-        assert_violation(&findings, Invariant::I4, "max_lag_bytes is 299");
+        assert_violation(&findings, Check::I4, "max_lag_bytes is 299");
         let (_, findings) = failover(299, None);
-        assert_violation(&findings, Invariant::I4, "max_lag_bytes is 299");
+        assert_violation(&findings, Check::I4, "max_lag_bytes is 299");
     }
 
     #[test]
@@ -325,7 +342,7 @@ mod tests {
         check.acknowledged(&commit(1_000, 1, 1, 1));
         let history = [origin(1, 1, 0), origin(2, 2, 0)];
         check.became_primary(ms(9_000), (NodeId(2), Epoch(2), &history), &[], &mut findings);
-        assert_violation(&findings, Invariant::I4, "last_lossy_epoch is too old");
+        assert_violation(&findings, Check::I4, "last_lossy_epoch is too old");
     }
 
     /// WAL of its own on another timeline does not reduce what the new primary lacks.
@@ -346,7 +363,7 @@ mod tests {
             &rows(&[1, 2]),
             &mut findings,
         );
-        assert_violation(&findings, Invariant::I4, "max_lag_bytes is 299");
+        assert_violation(&findings, Check::I4, "max_lag_bytes is 299");
     }
 
     #[test]
@@ -378,6 +395,6 @@ mod tests {
         check.check_last_primary(ms(1), NodeId(2), Epoch(2), &rows(&[1, 2]), &mut findings);
         assert_no_violation(&findings);
         check.check_last_primary(ms(1), NodeId(2), Epoch(2), &rows(&[1]), &mut findings);
-        assert_violation(&findings, Invariant::I4, "1 acknowledged rows are missing on n2");
+        assert_violation(&findings, Check::I4, "1 acknowledged rows are missing on n2");
     }
 }

@@ -22,7 +22,7 @@ use pg_replica_protocol::ids::{Epoch, NodeId};
 use crate::record::facts::Acknowledged;
 
 use super::view::Exemptions;
-use super::{Findings, Invariant, WorldView};
+use super::{Check, Findings, ServerView, WorldView};
 
 /// The check. Other checks ask it for the leases.
 #[derive(Debug, Default)]
@@ -74,6 +74,11 @@ impl SelfFencing {
         exemptions: &Exemptions,
         findings: &mut Findings,
     ) {
+        let has_expired = |server: &ServerView| {
+            let until = server.primary_epoch.and_then(|epoch| self.until(server.node, epoch));
+            until.is_some_and(|until| at > until) && !exemptions.covers(server.node, at)
+        };
+        findings.applies_if(Check::I5, view.servers.iter().any(has_expired));
         for server in view.servers.iter().filter(|server| server.could_acknowledge) {
             let Some(epoch) = server.primary_epoch else { continue };
             let has_lease = self.until(server.node, epoch).is_some_and(|until| at <= until);
@@ -94,7 +99,7 @@ impl SelfFencing {
                     server.node
                 ),
             };
-            findings.add_violation(Invariant::I5, at, what);
+            findings.add_violation(Check::I5, at, what);
         }
     }
 
@@ -109,7 +114,7 @@ impl SelfFencing {
         let has_lease = self.until(server, epoch).is_some_and(|until| at <= until);
         if !has_lease && !exemptions.covers(server, at) {
             let what = format!("{server} answered a read without a lease for {epoch}");
-            findings.add_violation(Invariant::I5, at, what);
+            findings.add_violation(Check::I5, at, what);
         }
     }
 
@@ -121,7 +126,7 @@ impl SelfFencing {
     ) {
         let Some(until) = self.until(ack.server, ack.epoch) else {
             findings.add_violation(
-                Invariant::I5,
+                Check::I5,
                 ack.at,
                 format!(
                     "{} acknowledged {} in {}, for which it never had a lease",
@@ -144,7 +149,7 @@ impl SelfFencing {
         if exemptions.covers(ack.server, ack.at) {
             findings.late();
         } else {
-            findings.add_violation(Invariant::I5, ack.at, what);
+            findings.add_violation(Check::I5, ack.at, what);
         }
     }
 }
@@ -171,7 +176,7 @@ mod tests {
     #[test]
     fn a_commit_after_the_lease_is_reported_without_any_tolerance() {
         let findings = acknowledged_at(2_001, &Exemptions::default());
-        assert_violation(&findings, Invariant::I5, "1 ms after its lease for e1 had ended");
+        assert_violation(&findings, Check::I5, "1 ms after its lease for e1 had ended");
     }
 
     #[test]
@@ -182,7 +187,7 @@ mod tests {
         check.read(ms(2_000), NodeId(1), Epoch(1), &Exemptions::default(), &mut findings);
         assert_no_violation(&findings);
         check.read(ms(2_001), NodeId(1), Epoch(1), &Exemptions::default(), &mut findings);
-        assert_violation(&findings, Invariant::I5, "answered a read without a lease");
+        assert_violation(&findings, Check::I5, "answered a read without a lease");
     }
 
     #[test]
@@ -190,7 +195,7 @@ mod tests {
         let mut findings = Findings::default();
         let check = SelfFencing::default();
         check.acknowledged(&commit(1, 1, 1, 1), &Exemptions::default(), &mut findings);
-        assert_violation(&findings, Invariant::I5, "never had a lease");
+        assert_violation(&findings, Check::I5, "never had a lease");
     }
 
     #[test]
@@ -206,7 +211,7 @@ mod tests {
         check.check_servers(ms(2_100), &view, &Exemptions::default(), &mut findings);
         assert_violation(
             &findings,
-            Invariant::I5,
+            Check::I5,
             "could acknowledge commits 1 ms after its lease for e1",
         );
     }

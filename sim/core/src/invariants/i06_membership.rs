@@ -19,7 +19,7 @@ use pg_replica_protocol::ids::{NodeId, Term};
 
 use crate::record::facts::Acknowledged;
 
-use super::{Findings, Invariant};
+use super::{Check, Findings};
 
 #[derive(Clone, Debug)]
 struct LeaderVoters {
@@ -64,9 +64,10 @@ impl Membership {
         let Some(before) = before.filter(is_same_group) else { return };
         let changed: Vec<String> =
             before.voters.symmetric_difference(&view.voters).map(ToString::to_string).collect();
+        findings.applies_if(Check::I6, !changed.is_empty());
         if changed.len() > 1 {
             findings.add_violation(
-                Invariant::I6,
+                Check::I6,
                 at,
                 format!(
                     "the Raft leader {node} changed the voters {} at once; only one may change",
@@ -83,14 +84,14 @@ impl Membership {
             state.members.keys().find(|node| self.removed_members.contains(node))
         {
             let what = format!("{returned} was removed, and is a member again");
-            findings.add_violation(Invariant::I6, at, what);
+            findings.add_violation(Check::I6, at, what);
         }
         if let Some(primary) = state.elected.primary
             && !state.keeps_data(primary)
         {
             let what =
                 format!("{primary}, elected in {}, is not a data member", state.elected.epoch);
-            findings.add_violation(Invariant::I6, at, what);
+            findings.add_violation(Check::I6, at, what);
         }
     }
 
@@ -107,9 +108,10 @@ impl Membership {
         let joined = after.members.keys().filter(|n| !before.members.contains_key(n)).count();
         let left = before.members.keys().filter(|n| !after.members.contains_key(n)).count();
         let commands = after.version - before.version;
+        findings.applies_if(Check::I6, joined + left > 0);
         if (joined + left) as u64 > commands {
             findings.add_violation(
-                Invariant::I6,
+                Check::I6,
                 at,
                 format!(
                     "{joined} members joined and {left} left within {commands} commands; one \
@@ -129,7 +131,7 @@ impl Membership {
         let lease_runs = lease_until.is_some_and(|until| ack.at <= until);
         if self.removed_members.contains(&ack.server) && !lease_runs && !is_allowed_late {
             let what = format!("{} acknowledged {} after it had been removed", ack.server, ack.row);
-            findings.add_violation(Invariant::I6, ack.at, what);
+            findings.add_violation(Check::I6, ack.at, what);
         }
     }
 }
@@ -163,7 +165,7 @@ mod tests {
         let (mut check, mut findings) = (Membership::default(), Findings::default());
         check.raft(ms(1), NodeId(1), &view(&[1, 2, 3]), &mut findings);
         check.raft(ms(2), NodeId(1), &view(&[1, 2, 4]), &mut findings);
-        assert_violation(&findings, Invariant::I6, "changed the voters n3 and n4 at once");
+        assert_violation(&findings, Check::I6, "changed the voters n3 and n4 at once");
     }
 
     #[test]
@@ -175,7 +177,7 @@ mod tests {
         assert_no_violation(&findings);
         after.members.remove(&NodeId(2));
         Membership::control_changed(ms(1), &before, &after, &mut findings);
-        assert_violation(&findings, Invariant::I6, "2 left within 1 commands");
+        assert_violation(&findings, Check::I6, "2 left within 1 commands");
     }
 
     #[test]
@@ -185,7 +187,7 @@ mod tests {
         removed.members.remove(&NodeId(1));
         removed.removed_members.insert(NodeId(1));
         check.control(ms(1), &removed, &mut findings);
-        assert_violation(&findings, Invariant::I6, "n1, elected in e1, is not a data member");
+        assert_violation(&findings, Check::I6, "n1, elected in e1, is not a data member");
     }
 
     #[test]
@@ -197,7 +199,7 @@ mod tests {
         check.control(ms(1), &removed, &mut findings);
         assert_no_violation(&findings);
         check.control(ms(2), &state(5, 1, Some(1)), &mut findings);
-        assert_violation(&findings, Invariant::I6, "n3 was removed, and is a member again");
+        assert_violation(&findings, Check::I6, "n3 was removed, and is a member again");
     }
 
     #[test]
@@ -211,6 +213,6 @@ mod tests {
         check.acknowledged(&commit(21, 1, 1, 2), Some(ms(20)), true, &mut findings);
         assert_no_violation(&findings);
         check.acknowledged(&commit(21, 1, 1, 2), Some(ms(20)), false, &mut findings);
-        assert_violation(&findings, Invariant::I6, "n1 acknowledged");
+        assert_violation(&findings, Check::I6, "n1 acknowledged");
     }
 }

@@ -18,7 +18,7 @@ use pg_replica_protocol::ids::{Lsn, NodeId};
 
 use crate::record::facts::Row;
 
-use super::{Findings, Invariant};
+use super::{Check, Findings};
 
 /// The check. It remembers what operators were told until the directory is replaced.
 #[derive(Debug, Default)]
@@ -52,10 +52,11 @@ impl NothingDestroyed {
     ) {
         let ReplacedDirectory { server, lost, span: (first_end, last_end) } = replaced;
         let announced = self.announced.remove(&server);
+        findings.applies_if(Check::I7, !lost.is_empty());
         let Some(first) = lost.first() else { return };
         if !retained {
             findings.add_violation(
-                Invariant::I7,
+                Check::I7,
                 at,
                 format!(
                     "{server} replaced its data directory without moving it aside, and lost {} \
@@ -69,7 +70,7 @@ impl NothingDestroyed {
         if !announced.as_ref().is_some_and(contains_rows) {
             let announced = announced.map_or("nothing".to_owned(), |range| format!("\"{range}\""));
             findings.add_violation(
-                Invariant::I7,
+                Check::I7,
                 at,
                 format!(
                     "{server} replaced its data directory, which had {} rows up to {last_end} that \
@@ -115,15 +116,15 @@ mod tests {
     #[test]
     fn a_deleted_directory_with_rows_of_its_own_is_reported() {
         let found = replaced(&[1, 2], false, Some(ALL));
-        assert_violation(&found, Invariant::I7, "without moving it aside, and lost 2 rows");
+        assert_violation(&found, Check::I7, "without moving it aside, and lost 2 rows");
     }
 
     #[test]
     fn a_missing_or_too_short_announcement_is_reported() {
-        assert_violation(&replaced(&[1, 2], true, None), Invariant::I7, "was told nothing");
+        assert_violation(&replaced(&[1, 2], true, None), Check::I7, "was told nothing");
         let short = Divergence { to: Some(Lsn(149)), ..ALL };
-        assert_violation(&replaced(&[1, 2], true, Some(short)), Invariant::I7, "was told");
+        assert_violation(&replaced(&[1, 2], true, Some(short)), Check::I7, "was told");
         let late = Divergence { from: Lsn(120), ..ALL };
-        assert_violation(&replaced(&[1, 2], true, Some(late)), Invariant::I7, "was told");
+        assert_violation(&replaced(&[1, 2], true, Some(late)), Check::I7, "was told");
     }
 }

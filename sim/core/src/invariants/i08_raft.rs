@@ -24,7 +24,7 @@ use pg_replica_protocol::ids::{NodeId, Term};
 
 use crate::record::trace::Hasher;
 
-use super::{Findings, Invariant};
+use super::{Check, Findings};
 
 /// How many control states are stored. Of older ones only the hash is stored.
 const STATES_MAX: usize = 64;
@@ -57,12 +57,12 @@ impl Raft {
         }
         if self.lost_stores.remove(&node) {
             let what = format!("{node} takes part in {}, although its store was lost", view.term);
-            findings.add_violation(Invariant::I8, at, what);
+            findings.add_violation(Check::I8, at, what);
         }
         let known = self.terms.entry(node).or_insert(view.term);
         if view.term < *known {
             let what = format!("{node} went back from term {known} to {}", view.term);
-            findings.add_violation(Invariant::I8, at, what);
+            findings.add_violation(Check::I8, at, what);
         }
         *known = view.term;
         // A follower knows its leader because a quorum has elected it.
@@ -70,7 +70,7 @@ impl Raft {
             let first = *self.leaders.entry(view.term).or_insert(leader);
             if first != leader {
                 let what = format!("{first} and {leader} are both Raft leaders in {}", view.term);
-                findings.add_violation(Invariant::I8, at, what);
+                findings.add_violation(Check::I8, at, what);
             }
         }
     }
@@ -86,12 +86,12 @@ impl Raft {
         let known = self.versions.entry(node).or_insert(version);
         if version < *known {
             let what = format!("the control state of {node} went back from v{known} to v{version}");
-            findings.add_violation(Invariant::I8, at, what);
+            findings.add_violation(Check::I8, at, what);
         }
         *known = version;
         if !self.matches_known_state(state) {
             let what = format!("v{version} of the control state is different on {node}");
-            findings.add_violation(Invariant::I8, at, what);
+            findings.add_violation(Check::I8, at, what);
         }
     }
 
@@ -109,7 +109,7 @@ impl Raft {
                     "Raft log entry {index} is `{command}` ({applied}) on {node}, and `{first}` \
                      ({result}) on another member"
                 );
-                findings.add_violation(Invariant::I8, at, what);
+                findings.add_violation(Check::I8, at, what);
             }
             return;
         }
@@ -185,7 +185,7 @@ mod tests {
         check.raft(ms(2), NodeId(2), &leads(2), &mut findings);
         assert_no_violation(&findings);
         check.raft(ms(3), NodeId(3), &leads(2), &mut findings);
-        assert_violation(&findings, Invariant::I8, "n2 and n3 are both Raft leaders in t2");
+        assert_violation(&findings, Check::I8, "n2 and n3 are both Raft leaders in t2");
     }
 
     #[test]
@@ -196,7 +196,7 @@ mod tests {
         check.raft(ms(1), NodeId(1), &follows(0), &mut findings);
         assert_no_violation(&findings);
         check.raft(ms(3), NodeId(1), &follows(4), &mut findings);
-        assert_violation(&findings, Invariant::I8, "n1 went back from term t5 to t4");
+        assert_violation(&findings, Check::I8, "n1 went back from term t5 to t4");
     }
 
     #[test]
@@ -207,11 +207,7 @@ mod tests {
         check.raft(ms(2), NodeId(1), &leads(0), &mut findings);
         assert_no_violation(&findings);
         check.raft(ms(3), NodeId(1), &leads(6), &mut findings);
-        assert_violation(
-            &findings,
-            Invariant::I8,
-            "n1 takes part in t6, although its store was lost",
-        );
+        assert_violation(&findings, Check::I8, "n1 takes part in t6, although its store was lost");
     }
 
     #[test]
@@ -221,7 +217,7 @@ mod tests {
         control(&mut check, 1, 3, 1, &mut findings);
         assert_no_violation(&findings);
         control(&mut check, 1, 2, 1, &mut findings);
-        assert_violation(&findings, Invariant::I8, "from v3 to v2");
+        assert_violation(&findings, Check::I8, "from v3 to v2");
     }
 
     #[test]
@@ -234,7 +230,7 @@ mod tests {
         control(&mut check, 1, 2, 1, &mut findings);
         assert_no_violation(&findings);
         check.raft(ms(3), NodeId(2), &leads(5), &mut findings);
-        assert_violation(&findings, Invariant::I8, "n1 and n2 are both Raft leaders in t5");
+        assert_violation(&findings, Check::I8, "n1 and n2 are both Raft leaders in t5");
     }
 
     #[test]
@@ -247,7 +243,7 @@ mod tests {
         control(&mut check, 2, 199, 199, &mut findings);
         assert_no_violation(&findings);
         control(&mut check, 3, 7, 8, &mut findings);
-        assert_violation(&findings, Invariant::I8, "v7 of the control state is different on n3");
+        assert_violation(&findings, Check::I8, "v7 of the control state is different on n3");
     }
 
     #[test]
@@ -262,6 +258,6 @@ mod tests {
         assert_no_violation(&findings);
         let refused = Applied::Refused("no".into());
         check.applied(ms(1), NodeId(3), (7, &command, &refused), &mut findings);
-        assert_violation(&findings, Invariant::I8, "entry 7");
+        assert_violation(&findings, Check::I8, "entry 7");
     }
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 
-use super::{Findings, Healed, Invariant, ServerView, WorldView};
+use super::{Check, Findings, Healed, ServerView, WorldView};
 
 /// How many PostgreSQL operations a member may start within [`SPIN_WINDOW`]. A few are usual.
 const OPERATIONS_MAX: u32 = 100;
@@ -80,7 +80,7 @@ impl Liveness {
             let lasted = (at - operations.since).as_millis();
             let what =
                 format!("{node} started {OPERATIONS_MAX} PostgreSQL operations within {lasted} ms");
-            findings.add_violation(Invariant::I9, at, what);
+            findings.add_violation(Check::I9, at, what);
         }
     }
 
@@ -104,7 +104,7 @@ impl Liveness {
             Some(problem) if at > healed.at + healed.within => {
                 self.reported = true;
                 findings.add_violation(
-                    Invariant::I9,
+                    Check::I9,
                     at,
                     format!(
                         "{} ms after the faults ended, {problem}",
@@ -112,7 +112,7 @@ impl Liveness {
                     ),
                 );
             }
-            Some(_) => {}
+            Some(_) => findings.applies_if(Check::I9, true),
         }
     }
 
@@ -228,7 +228,7 @@ mod tests {
         assert_no_violation(&findings);
         check.check_servers(ms(1_100), &no_primary, &mut findings);
         check.check_servers(ms(1_200), &no_primary, &mut findings);
-        assert_violation(&findings, Invariant::I9, "0 servers could acknowledge");
+        assert_violation(&findings, Check::I9, "0 servers could acknowledge");
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
         let mut unconfigured = recovered();
         unconfigured.servers[2].configured = false;
         check.check_servers(ms(2_000), &unconfigured, &mut findings);
-        assert_violation(&findings, Invariant::I9, "n3 has other parameters than the cluster");
+        assert_violation(&findings, Check::I9, "n3 has other parameters than the cluster");
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
         let servers = [1, 2, 3].map(NodeId).into();
         check.healed(Healed { at: ms(0), within: ms(1_000), servers });
         check.check_servers(ms(2_000), &recovered(), &mut findings);
-        assert_violation(&findings, Invariant::I9, "n3 lacks Raft entries");
+        assert_violation(&findings, Check::I9, "n3 lacks Raft entries");
     }
 
     #[test]
@@ -258,7 +258,7 @@ mod tests {
         let mut diverged = recovered();
         diverged.servers[1] = standby(2, 1, 1);
         check.check_servers(ms(2_000), &diverged, &mut findings);
-        assert_violation(&findings, Invariant::I9, "n2 is not on the timeline of n1");
+        assert_violation(&findings, Check::I9, "n2 is not on the timeline of n1");
     }
 
     #[test]
@@ -268,7 +268,7 @@ mod tests {
         check.check_servers(ms(500), &recovered(), &mut findings);
         assert_eq!(check.recovered_at(), None);
         check.check_servers(ms(2_000), &recovered(), &mut findings);
-        assert_violation(&findings, Invariant::I9, "n1 is the primary and also the Raft leader");
+        assert_violation(&findings, Check::I9, "n1 is the primary and also the Raft leader");
     }
 
     #[test]
@@ -282,11 +282,7 @@ mod tests {
         for n in 0..u64::from(OPERATIONS_MAX) {
             check.operation(ms(5_000 + n), NodeId(2), &mut findings);
         }
-        assert_violation(
-            &findings,
-            Invariant::I9,
-            "n2 started 100 PostgreSQL operations within 99 ms",
-        );
+        assert_violation(&findings, Check::I9, "n2 started 100 PostgreSQL operations within 99 ms");
     }
 
     #[test]

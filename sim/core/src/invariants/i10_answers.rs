@@ -23,7 +23,7 @@ use pg_replica_protocol::control::{
 };
 use pg_replica_protocol::ids::CommandId;
 
-use super::{Findings, Invariant, RequestAnswer};
+use super::{Check, Findings, RequestAnswer};
 
 /// How long a healthy cluster may take until a request is in the control state: a Raft election, a
 /// proposal, and one round of the operator over all members.
@@ -44,11 +44,18 @@ pub(super) struct Answers {
     given_up: BTreeSet<CommandId>,
     /// The requests whose outcomes the control state still has.
     remembered: BTreeSet<CommandId>,
+    /// The requests in the Raft log. With small limits, one batch of entries can both record a
+    /// request and drop it, so that no control state ever shows it.
+    committed: BTreeSet<CommandId>,
 }
 
 impl Answers {
     pub(super) fn sent(&mut self, at: Duration, id: CommandId) {
         self.sent.entry(id).or_insert(at);
+    }
+
+    pub(super) fn committed(&mut self, id: CommandId) {
+        self.committed.insert(id);
     }
 
     /// From now on there are no faults.
@@ -68,7 +75,6 @@ impl Answers {
             self.answers.entry(id).or_insert_with(|| answer.clone());
             return;
         }
-        // With small limits, one batch of Raft entries can both record a request and drop it.
         let was_recorded = self.recorded.contains_key(&id)
             || matches!(self.answers.get(&id), Some(RequestAnswer::Known(_)));
         let is_forgotten = matches!(answer, RequestAnswer::Known(RequestOutcome::Unknown(_)))
@@ -84,7 +90,7 @@ impl Answers {
             if *answer != RequestAnswer::Unknown {
                 let what =
                     format!("the answer to request {id} changed from {before:?} to {answer:?}");
-                findings.add_violation(Invariant::I10, at, what);
+                findings.add_violation(Check::I10, at, what);
             }
         }
     }
@@ -113,7 +119,7 @@ impl Answers {
                 && *known != RequestOutcome::Pending
             {
                 let what = format!("request {id} had ended as {known:?}, and is now {outcome:?}");
-                findings.add_violation(Invariant::I10, at, what);
+                findings.add_violation(Check::I10, at, what);
             }
             self.recorded.insert(*id, outcome.clone());
         }
@@ -125,7 +131,7 @@ impl Answers {
                 "request {} is recorded as done, but was not carried out: {before:?}",
                 before.id
             );
-            findings.add_violation(Invariant::I10, at, what);
+            findings.add_violation(Check::I10, at, what);
         }
         let before = self.current_switchover.as_ref().map(|switchover| switchover.id);
         let now = state.switchover.as_ref().map(|switchover| switchover.id);
@@ -134,11 +140,11 @@ impl Answers {
         {
             if !self.started.insert(id) {
                 let what = format!("the switchover of request {id} started a second time");
-                findings.add_violation(Invariant::I10, at, what);
+                findings.add_violation(Check::I10, at, what);
             }
             if matches!(self.recorded.get(&id), Some(RequestOutcome::Refused(_))) {
                 let what = format!("request {id} was refused, and is carried out nevertheless");
-                findings.add_violation(Invariant::I10, at, what);
+                findings.add_violation(Check::I10, at, what);
             }
         }
         self.current_switchover.clone_from(&state.switchover);
@@ -147,6 +153,7 @@ impl Answers {
     /// The end of the run. `settled`: the cluster had recovered and had time to finish all
     /// requests.
     pub(super) fn finish(&self, at: Duration, settled: bool, findings: &mut Findings) {
+        findings.applies_if(Check::I10, !self.sent.is_empty());
         for (id, sent) in self.sent.iter().filter(|(id, _)| !self.given_up.contains(id)) {
             // A request may have ended and been dropped within one batch of Raft entries.
             let recorded = self.recorded.get(id);
@@ -158,9 +165,7 @@ impl Answers {
                 continue;
             }
             let what = match (self.answers.get(id), recorded) {
-                (None, _) => {
-                    format!("request {id}, sent at {:.3}s, was never answered", sent.as_secs_f64())
-                }
+                (None, _) => format!("request {id} was never answered"),
                 (Some(RequestAnswer::Unknown), None)
                     if settled && self.was_asked_long_enough(*id, *sent) =>
                 {
@@ -178,12 +183,14 @@ impl Answers {
                         "request {id} was answered with {answer:?}, but is recorded as {recorded:?}"
                     )
                 }
-                (Some(RequestAnswer::Known(RequestOutcome::Done(_))), None) => {
+                (Some(RequestAnswer::Known(RequestOutcome::Done(_))), None)
+                    if !self.committed.contains(id) =>
+                {
                     format!("request {id} was answered as done, but no member has recorded it")
                 }
                 (Some(_), _) => continue,
             };
-            findings.add_violation(Invariant::I10, at, what);
+            findings.add_violation(Check::I10, at, what);
         }
     }
 }
@@ -211,7 +218,10 @@ impl Answers {
 
 fn may_change_to(before: &RequestOutcome, answer: &RequestAnswer) -> bool {
     match answer {
-        RequestAnswer::Known(now) => *before == RequestOutcome::Pending || before == now,
+        // The answer to an earlier attempt can arrive after that to a later one.
+        RequestAnswer::Known(now) => {
+            matches!(before, RequestOutcome::Pending | RequestOutcome::Unknown(_)) || before == now
+        }
         RequestAnswer::Declined(_) | RequestAnswer::Unknown => false,
     }
 }
@@ -271,7 +281,7 @@ mod tests {
         let mut elsewhere = with(3, done(), false);
         become_primary(&mut elsewhere, 1);
         check.control(ms(4), &elsewhere, &mut findings);
-        assert_violation(&findings, Invariant::I10, "is recorded as done, but was not carried out");
+        assert_violation(&findings, Check::I10, "is recorded as done, but was not carried out");
     }
 
     #[test]
@@ -279,7 +289,7 @@ mod tests {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
         check.sent(ms(1), ID);
         check.finish(ms(9), false, &mut findings);
-        assert_violation(&findings, Invariant::I10, "was never answered");
+        assert_violation(&findings, Check::I10, "was never answered");
     }
 
     #[test]
@@ -302,7 +312,7 @@ mod tests {
             findings
         };
         assert_no_violation(&given_up_after(14));
-        assert_violation(&given_up_after(15), Invariant::I10, "and was never recorded");
+        assert_violation(&given_up_after(15), Check::I10, "and was never recorded");
     }
 
     #[test]
@@ -311,7 +321,7 @@ mod tests {
         check.control(ms(2), &with(2, done(), false), &mut findings);
         let refused = RequestOutcome::Refused("paused already".into());
         check.control(ms(3), &with(3, refused, false), &mut findings);
-        assert_violation(&findings, Invariant::I10, "had ended as Done");
+        assert_violation(&findings, Check::I10, "had ended as Done");
     }
 
     #[test]
@@ -320,7 +330,7 @@ mod tests {
         check.control(ms(2), &with(2, RequestOutcome::Pending, true), &mut findings);
         check.control(ms(3), &with(3, RequestOutcome::Pending, false), &mut findings);
         check.control(ms(4), &with(4, RequestOutcome::Pending, true), &mut findings);
-        assert_violation(&findings, Invariant::I10, "started a second time");
+        assert_violation(&findings, Check::I10, "started a second time");
     }
 
     #[test]
@@ -328,7 +338,7 @@ mod tests {
         let (mut check, mut findings) = (Answers::default(), Findings::default());
         let refused = RequestOutcome::Refused("no".into());
         check.control(ms(2), &with(2, refused, true), &mut findings);
-        assert_violation(&findings, Invariant::I10, "was refused, and is carried out");
+        assert_violation(&findings, Check::I10, "was refused, and is carried out");
     }
 
     #[test]
@@ -340,7 +350,7 @@ mod tests {
         check.finish(ms(9), false, &mut findings);
         assert_no_violation(&findings);
         check.finish(ms(9), true, &mut findings);
-        assert_violation(&findings, Invariant::I10, "still pending");
+        assert_violation(&findings, Check::I10, "still pending");
     }
 
     #[test]
@@ -349,6 +359,6 @@ mod tests {
         check.sent(ms(1), ID);
         check.answered(ms(3), ID, &RequestAnswer::Known(done()), &mut findings);
         check.finish(ms(9), true, &mut findings);
-        assert_violation(&findings, Invariant::I10, "no member has recorded it");
+        assert_violation(&findings, Check::I10, "no member has recorded it");
     }
 }

@@ -24,7 +24,7 @@ use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::record::facts::Row;
 
-use super::{Findings, Invariant};
+use super::{Check, Findings};
 
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
@@ -70,8 +70,13 @@ impl EventLog {
         if let Some(pair) = numbers.windows(2).find(|pair| pair[0] >= pair[1]) {
             let [earlier, later] = [pair[0], pair[1]];
             let what = format!("the event log of {server} has event {later} after event {earlier}");
-            findings.add_violation(Invariant::I11, at, what);
+            findings.add_violation(Check::I11, at, what);
         }
+    }
+
+    /// Every entry that the history has had, oldest first.
+    pub(super) fn history(&self) -> impl Iterator<Item = &HistoryEntry> {
+        self.history.values()
     }
 
     /// Whether a log with these rows has every event.
@@ -87,13 +92,14 @@ impl EventLog {
         rows: &[Row],
         findings: &mut Findings,
     ) {
+        findings.applies_if(Check::I11, self.primaries.len() > 1);
         Self::became_primary(at, server, rows, findings);
         if let Some(missing) = self.missing(rows) {
             let HistoryEntry { number, what, .. } = missing;
             let what = format!("the event log of {server} lacks event {number}: {what}");
-            findings.add_violation(Invariant::I11, at, what);
+            findings.add_violation(Check::I11, at, what);
         } else if let Err(what) = self.check_derived_tables(rows) {
-            findings.add_violation(Invariant::I11, at, what);
+            findings.add_violation(Check::I11, at, what);
         }
     }
 
@@ -191,18 +197,18 @@ mod tests {
 
     #[test]
     fn a_missing_event_is_reported() {
-        assert_violation(&findings(&check(), &[1]), Invariant::I11, "lacks event 2");
+        assert_violation(&findings(&check(), &[1]), Check::I11, "lacks event 2");
     }
 
     #[test]
     fn an_event_that_was_written_twice_is_reported() {
-        assert_violation(&findings(&check(), &[1, 2, 2]), Invariant::I11, "after event 2");
+        assert_violation(&findings(&check(), &[1, 2, 2]), Check::I11, "after event 2");
     }
 
     #[test]
     fn a_primary_that_the_log_does_not_name_is_reported() {
         let mut check = check();
         check.primaries.insert(Epoch(1), NodeId(2));
-        assert_violation(&findings(&check, &[1, 2]), Invariant::I11, "were primary, not");
+        assert_violation(&findings(&check, &[1, 2]), Check::I11, "were primary, not");
     }
 }

@@ -1,14 +1,15 @@
 //! **I13 a healthy core makes progress.** The *core* is a majority of the voters, with enough data
 //! members for the mode, that has no faults. Whatever lasting faults the other members have:
 //!
-//! 1. The core's clients commit within [`PROGRESS_LIMIT`], and keep committing.
+//! 1. The core's clients commit within [`Limits::progress`], and keep committing.
 //! 2. No member outside the core causes repeated failovers.
 //! 3. A primary in the core keeps its role.
 //! 4. If `status` predicts that writes would continue after a failover, they do.
 //!
 //! **Check.** After the last new fault, every client and every router must have a streak of
-//! [`STREAK`] in one epoch, without a pause longer than [`PAUSE_MAX`]. The streak must begin within
-//! the limit. Then the primary is crashed if `status` has promised a failover (`world::lasting`).
+//! [`Limits::streak`] in one epoch, without a pause longer than [`Limits::pause`]. The streak must
+//! begin within the limit. Then the primary is crashed if `status` has promised a failover
+//! (`world::lasting`), unless a fault has no symptom that a forecast could see.
 //!
 //! **Assumptions.** The guarantees require a core to wait if commits may exist only outside it, or
 //! if the primary outside it is serving other clients. The oracle checks that independently
@@ -23,15 +24,10 @@ use std::time::Duration;
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
+use crate::limits::Limits;
+
 use super::WorldView;
 
-/// Time for a primary outside the core to be replaced because it cannot serve clients (15 s), and
-/// for its successor to be replaced for the same reason (30 s).
-const PROGRESS_LIMIT: Duration = Duration::from_secs(60);
-/// Longer than `unresponsive_ms`, so that a slow but needless failover is noticed too.
-const STREAK: Duration = Duration::from_secs(20);
-/// Time for a few retransmissions on a lossy link.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Once the core has been serving for this long, the faults that it had earlier are no longer a
 /// reason for a failover. TCP needs up to 2 s to notice that a link has healed.
 const SETTLED_AFTER: Duration = Duration::from_secs(3);
@@ -54,6 +50,7 @@ pub enum Progress {
 #[derive(Debug)]
 pub struct CoreProgress {
     core: BTreeSet<NodeId>,
+    limits: Limits,
     /// The epoch and its primary, as of the last check.
     elected: Option<(Epoch, NodeId)>,
     /// Since when the core has been serving in that epoch.
@@ -66,9 +63,10 @@ pub struct CoreProgress {
 
 impl CoreProgress {
     #[must_use]
-    pub fn new(core: BTreeSet<NodeId>) -> Self {
+    pub fn new(core: BTreeSet<NodeId>, limits: Limits) -> Self {
         Self {
             core,
+            limits,
             elected: None,
             serves_since: None,
             is_settled: false,
@@ -79,6 +77,11 @@ impl CoreProgress {
 
     pub(crate) fn core(&self) -> &BTreeSet<NodeId> {
         &self.core
+    }
+
+    /// A new fault is a new reason for a failover.
+    pub(crate) fn fault_began(&mut self) {
+        self.lost_epochs.clear();
     }
 
     /// Returns the violation if an epoch has ended that should have continued. `booted` is when a
@@ -141,27 +144,23 @@ impl CoreProgress {
         since: Duration,
         commits: &[(String, Duration)],
     ) -> Progress {
-        if let Some((client, last)) = commits.iter().find(|(_, last)| at > *last + PAUSE_MAX) {
+        let pause = self.limits.pause();
+        if let Some((client, last)) = commits.iter().find(|(_, last)| at > *last + pause) {
             self.streak =
                 (at, format!("{client} had not committed for {} s", (at - *last).as_secs()));
         }
         let (began, why) = &self.streak;
-        if *began > since + PROGRESS_LIMIT {
+        if *began > since + self.limits.progress() {
             Progress::Overdue(format!(
                 "{} s after the last new fault, {why}",
                 (at - since).as_secs()
             ))
-        } else if at >= since.max(*began) + STREAK {
+        } else if at >= since.max(*began) + self.limits.streak() {
             Progress::Steady
         } else {
             Progress::Undecided
         }
     }
-}
-
-/// R1: how soon writes must resume if `status` has estimated this time for the failover.
-pub(crate) fn forecast_limit(estimate: Duration) -> Duration {
-    (estimate * 2 + Duration::from_secs(2)).max(Duration::from_secs(5))
 }
 
 /// How much the other members can learn from the last primary.
@@ -189,8 +188,8 @@ pub(crate) struct CoreData {
     pub(crate) primary: PrimaryContact,
     /// Whether the data members of the core cannot reach each other's PostgreSQL ports.
     pub(crate) has_closed_ports: bool,
-    /// When any client last had a commit acknowledged.
-    pub(crate) since_last_commit: Duration,
+    /// Whether any client has had a commit acknowledged just now.
+    pub(crate) has_recent_commit: bool,
 }
 
 /// Why the guarantees forbid an automatic election in the core; `None` if they allow it.
@@ -203,14 +202,16 @@ pub(crate) fn why_core_must_wait(control: &ControlState, data: &CoreData) -> Opt
     if usable.is_empty() {
         return Some("no member of the core has a usable copy of the database".into());
     }
-    if data.since_last_commit < PAUSE_MAX {
+    if data.has_recent_commit {
         return Some("a primary outside the core is still serving other clients".into());
     }
     if data.has_closed_ports && data.primary != PrimaryContact::Lost {
         return Some("no member can tell whether clients could reach a standby".into());
     }
-    if data.primary == PrimaryContact::Server && !data.lacks_commit {
-        return None;
+    if data.primary == PrimaryContact::Server {
+        // A running primary is replaced only by a member with its last commit, in either mode.
+        let why = "the primary cannot hand over the last commit that a client may know of";
+        return data.lacks_commit.then(|| why.into());
     }
     if let Some(member) = control.sync.single_copy().filter(|it| !usable.contains(it)) {
         return Some(format!("{member}, which is outside the core, holds the only copy"));
@@ -236,9 +237,14 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
+    fn new_check() -> CoreProgress {
+        let plan = crate::scenario::read("test.toml", "claim = \"c\"\nduration = \"9s\"");
+        CoreProgress::new(BTreeSet::new(), Limits::of(plan.expect("a scenario").base()))
+    }
+
     /// The result at the end of a run in which one client commits whenever `commits` says so.
     fn progress(commits: impl Fn(u64) -> bool) -> (u64, Progress) {
-        let mut check = CoreProgress::new(BTreeSet::new());
+        let mut check = new_check();
         let mut last = Duration::ZERO;
         for at in 0.. {
             if commits(at) {
@@ -265,7 +271,7 @@ mod tests {
 
     #[test]
     fn a_member_that_loses_three_epochs_is_reported() {
-        let mut check = CoreProgress::new(BTreeSet::new());
+        let mut check = new_check();
         let mut control = ControlState::default();
         control.elected.primary = Some(NodeId(3));
         let mut elect_again = || {

@@ -19,7 +19,7 @@ use pg_replica_protocol::ids::{Epoch, Lsn, NodeId};
 
 use crate::record::facts::Acknowledged;
 
-use super::{Findings, Invariant, WorldView};
+use super::{Check, Findings, WorldView};
 
 /// The end of an epoch may have been decided this long before it is committed.
 const INTACT_FOR: Duration = Duration::from_secs(3);
@@ -90,6 +90,7 @@ impl NoAbandonedCommit {
         }
         let Command::Elect { after, primary, reports, .. } = command else { return };
         let Some((former, _)) = self.protected.take() else { return };
+        findings.applies_if(Check::I14, true);
         let (epoch, lsn) = self.acknowledged;
         let end = reports.get(primary).copied().flatten().unwrap_or_default();
         if epoch == *after && *primary != former && (end.epoch, end.flush_lsn) < (epoch, lsn) {
@@ -97,7 +98,7 @@ impl NoAbandonedCommit {
                 "{primary} was elected with WAL up to {end}, although {former} was running and \
                  reachable, and had acknowledged commits up to {lsn}"
             );
-            findings.add_violation(Invariant::I14, at, what);
+            findings.add_violation(Check::I14, at, what);
         }
     }
 }

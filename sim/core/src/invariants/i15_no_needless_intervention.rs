@@ -12,8 +12,8 @@
 //! Only the true times of the faults count, not what any member has concluded. These faults do no
 //! damage, so once they are over, the clients would have carried on without an intervention.
 //!
-//! **Assumptions.** A fault that does damage, such as a crash, may justify a repair much later. It
-//! therefore turns off rules 1 and 2 for the rest of the run, and so does an operator's request.
+//! **Assumptions.** A fault that does damage, such as a crash, may justify a repair however brief
+//! it is, and so may an operator's request. Rules 1 and 2 apply again once its disturbance is over.
 //!
 //! **Tested by** the unit tests below and the mutants for I15 in `docs/internals/proof.md`.
 
@@ -25,12 +25,14 @@ use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::scenario::{DiskFlaw, Fault, LinkFlaw, PostgresFlaw};
 
-use super::{Findings, Invariant};
+use super::{Check, Findings};
 
 /// A disturbance is over once the cluster has been healthy for this long.
 const CALM_AFTER: Duration = Duration::from_secs(3);
 /// The time that the members get to reconnect after all of them have been out of contact.
 const RECONNECT_TIME: Duration = Duration::from_secs(5);
+/// A connection that a firewall has forgotten ends only when TCP gives up on it.
+const DEAD_CONNECTION_TIME: Duration = Duration::from_secs(15);
 /// The oracle looks at the lease ten times a second, and clocks may run 1% fast.
 const LAPSE_ACCURACY: Duration = Duration::from_millis(400);
 
@@ -56,6 +58,8 @@ pub struct Conditions {
     pub has_majority: bool,
     /// Whether the elected primary is running without a lease.
     pub is_fenced: bool,
+    /// Whether an operator's request has yet to be carried out.
+    pub has_request: bool,
 }
 
 /// What a fault can justify.
@@ -65,8 +69,8 @@ enum Harm {
     None,
     /// It holds things up until it has ended, plus this long.
     Delay(Duration),
-    /// It destroys something, or it is an operator's request.
-    Damage,
+    /// It destroys something, which may go unnoticed for this long, or it is an operator's request.
+    Damage(Duration),
 }
 
 impl Harm {
@@ -87,8 +91,8 @@ impl Harm {
             | Fault::Postgres { flaw: PostgresFlaw::Hang | PostgresFlaw::DiskStall, .. } => {
                 Self::Delay(Duration::ZERO)
             }
+            Fault::HalfOpen { .. } => Self::Damage(DEAD_CONNECTION_TIME),
             Fault::Firewall { .. }
-            | Fault::HalfOpen { .. }
             | Fault::Crash { .. }
             | Fault::CrashLoop { .. }
             | Fault::PowerLoss { .. }
@@ -101,7 +105,7 @@ impl Harm {
             | Fault::Disk { .. }
             | Fault::Postgres { .. }
             | Fault::Sockets { .. }
-            | Fault::Request { .. } => Self::Damage,
+            | Fault::Request { .. } => Self::Damage(Duration::ZERO),
         }
     }
 }
@@ -123,6 +127,7 @@ struct Disturbance {
     /// Whether a majority was in contact at any time while an event was active.
     had_majority: bool,
     concerns_server: bool,
+    has_damage: bool,
 }
 
 impl Disturbance {
@@ -137,7 +142,7 @@ impl Disturbance {
         } else {
             timing.unresponsive() - RECONNECT_TIME
         };
-        self.lasted(at) > limit
+        self.has_damage || self.lasted(at) > limit
     }
 }
 
@@ -145,35 +150,46 @@ impl Disturbance {
 pub(super) struct NoNeedlessIntervention {
     /// The check begins once the cluster has been healthy.
     has_begun: bool,
-    has_damage: bool,
-    has_damaged_server: bool,
     disturbance: Option<Disturbance>,
     healthy_since: Option<Duration>,
     fenced_since: Option<Duration>,
     /// The last epoch whose primary went without a lease for `unresponsive_ms`.
     overdue: Option<Epoch>,
+    /// A slow link can keep a standby from confirming anything, even long after the fault.
+    had_slow_link: bool,
 }
 
 impl NoNeedlessIntervention {
     pub(super) fn fault_began(&mut self, at: Duration, event: usize, fault: &Fault) {
-        match Harm::of(fault) {
-            Harm::None => {}
-            Harm::Damage => {
-                self.has_damage = true;
-                self.has_damaged_server |= concerns_server(fault);
-            }
-            Harm::Delay(lingers) => {
-                let disturbance = self.disturbance.get_or_insert(Disturbance {
-                    began: at,
-                    active: BTreeMap::new(),
-                    ended: at,
-                    had_majority: false,
-                    concerns_server: false,
-                });
-                disturbance.active.insert(event, lingers);
-                disturbance.concerns_server |= concerns_server(fault);
-            }
+        self.had_slow_link |= matches!(fault, Fault::Link { flaw: LinkFlaw::Bandwidth { .. }, .. });
+        let harm = Harm::of(fault);
+        let lingers = match harm {
+            Harm::None => return,
+            Harm::Delay(lingers) | Harm::Damage(lingers) => lingers,
+        };
+        let disturbance = self.disturbance.get_or_insert(Disturbance {
+            began: at,
+            active: BTreeMap::new(),
+            ended: at,
+            had_majority: false,
+            concerns_server: false,
+            has_damage: false,
+        });
+        disturbance.active.insert(event, lingers);
+        disturbance.concerns_server |= concerns_server(fault);
+        disturbance.has_damage |= matches!(harm, Harm::Damage(_));
+        self.healthy_since = None;
+        if fault.is_momentary() {
+            self.fault_ended(at, event);
         }
+    }
+
+    /// Whether a disturbance has ended without justifying an intervention.
+    pub(super) fn had_harmless_disturbance(&self, at: Duration, timing: &Timing) -> bool {
+        let is_harmless = |it: &Disturbance| !it.justifies_intervention(at, timing);
+        let just_ended = |it: &Disturbance| it.active.is_empty() && at >= it.ended;
+        self.has_begun
+            && self.disturbance.as_ref().is_some_and(|it| is_harmless(it) && just_ended(it))
     }
 
     pub(super) fn fault_ended(&mut self, at: Duration, event: usize) {
@@ -195,7 +211,7 @@ impl NoNeedlessIntervention {
         let Some(disturbance) = &mut self.disturbance else { return };
         let is_active = !disturbance.active.is_empty();
         disturbance.had_majority |= is_active && now.has_majority;
-        let is_calm = now.is_healthy && !is_active && at >= disturbance.ended;
+        let is_calm = now.is_healthy && !now.has_request && !is_active && at >= disturbance.ended;
         self.healthy_since = is_calm.then(|| self.healthy_since.unwrap_or(at));
         if self.healthy_since.take_if(|since| at >= *since + CALM_AFTER).is_some() {
             self.disturbance = None;
@@ -211,7 +227,7 @@ impl NoNeedlessIntervention {
     ) {
         if let Some(why_not) = self.why_needless(at, intervention, control) {
             let what = format!("{intervention}, although {why_not}");
-            findings.add_violation(Invariant::I15, at, what);
+            findings.add_violation(Check::I15, at, what);
         }
     }
 
@@ -221,18 +237,17 @@ impl NoNeedlessIntervention {
         intervention: Intervention,
         control: &ControlState,
     ) -> Option<String> {
-        if !self.has_begun {
+        if !self.has_begun || (self.had_slow_link && intervention == Intervention::SingleCopy) {
             return None;
         }
         let timing = &control.settings.timing;
         let long = self.disturbance.as_ref().filter(|it| it.justifies_intervention(at, timing));
-        if !self.has_damage && long.is_none() {
+        if long.is_none() {
             return Some(self.describe_disturbance(at));
         }
         let stops_primary = control.primary_is_promoted()
             && control.elected.primary.map(Intervention::StopServer) == Some(intervention);
-        let has_reason = self.has_damaged_server
-            || long.is_some_and(|it| it.concerns_server)
+        let has_reason = long.is_some_and(|it| it.concerns_server)
             || self.overdue == Some(control.elected.epoch);
         (stops_primary && !has_reason).then(|| {
             let lapse = self.fenced_since.map_or(Duration::ZERO, |since| at - since);
@@ -262,7 +277,7 @@ mod tests {
     use crate::scenario::{Process, Target};
 
     const HEALTHY: Conditions =
-        Conditions { is_healthy: true, has_majority: true, is_fenced: false };
+        Conditions { is_healthy: true, has_majority: true, is_fenced: false, has_request: false };
     const FAILOVER: Intervention = Intervention::EndEpoch(Epoch(1));
     const KILL: Intervention = Intervention::StopServer(NodeId(1));
 
@@ -277,7 +292,7 @@ mod tests {
     fn after(spans: &[(u64, u64)], has_majority: bool) -> NoNeedlessIntervention {
         let target = Target::Primary;
         let freeze = Fault::Freeze { process: Process::Host, target, with_clock: false };
-        let frozen = Conditions { is_healthy: false, has_majority, is_fenced: true };
+        let frozen = Conditions { is_healthy: false, has_majority, is_fenced: true, ..HEALTHY };
         let mut check = NoNeedlessIntervention::default();
         let mut now = 0;
         for (event, &(from, until)) in spans.iter().enumerate() {
@@ -304,6 +319,16 @@ mod tests {
     fn disturbances_add_up_only_if_they_recur_soon() {
         assert!(!is_needless(&after(&[(1_000, 2_000), (4_000, 5_000)], true), FAILOVER));
         assert!(is_needless(&after(&[(1_000, 2_000), (6_000, 7_000)], true), FAILOVER));
+    }
+
+    #[test]
+    fn a_crash_is_no_excuse_once_the_cluster_has_recovered_from_it() {
+        let mut check = after(&[(1_000, 1_100)], true);
+        let crash = Fault::Crash { process: Process::Postgres, target: Target::Standby };
+        check.fault_began(ms(2_000), 1, &crash);
+        assert!(!is_needless(&check, FAILOVER));
+        (2_000..6_000).step_by(100).for_each(|at| check.tick(ms(at), &control(), HEALTHY));
+        assert!(is_needless(&check, FAILOVER));
     }
 
     #[test]

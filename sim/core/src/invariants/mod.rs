@@ -1,4 +1,5 @@
-//! The invariants I1 to I15, one file each, and the oracle that passes facts to them.
+//! The invariants I1 to I15, one file each, the lemmas behind them, and the oracle that passes
+//! facts to them.
 //!
 //! The simulator reports each fact to the [`Oracle`] as it happens, in true time. It also passes in
 //! the state of all servers about ten times a second, and whenever a server changes. Each check is
@@ -10,6 +11,7 @@
 //! that is frozen together with its clock in `async` mode. The effect of such a fault is measured
 //! rather than treated as a violation. See [`Exemption`].
 
+mod check;
 mod i01_single_writer;
 mod i02_one_primary;
 mod i03_durability;
@@ -25,53 +27,35 @@ mod i12_routed_commits;
 mod i13_core_progress;
 mod i14_no_abandoned_commit;
 mod i15_no_needless_intervention;
+mod lemmas;
 mod oracle;
+mod r07_true_history;
 mod rare;
 #[cfg(test)]
 mod testing;
 mod view;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+pub use check::Check;
 pub(crate) use i12_routed_commits::{Told, untrue_answer};
-pub(crate) use i13_core_progress::{CoreData, PrimaryContact, forecast_limit, why_core_must_wait};
+pub(crate) use i13_core_progress::{CoreData, PrimaryContact, why_core_must_wait};
 pub use i13_core_progress::{CoreProgress, Progress};
 pub use i15_no_needless_intervention::{Conditions, Intervention};
+pub use lemmas::DetachedReport;
 pub use oracle::{Oracle, Summary};
+pub use r07_true_history::{CommitTimes, RESOLUTION, Span, gaps, history_error};
 pub use view::{Exemption, Healed, RequestAnswer, ServerView, WorldView};
 
 /// How many violations of a run are stored. The first ones explain a failure; later ones repeat
 /// them.
 const VIOLATIONS_MAX: usize = 32;
 
-/// The number of an invariant. The file of each begins with its claim.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Invariant {
-    I1,
-    I2,
-    I3,
-    I4,
-    I5,
-    I6,
-    I7,
-    I8,
-    I9,
-    I10,
-    I11,
-    I14,
-    I15,
-}
-
-impl fmt::Display for Invariant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self, f)
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    pub invariant: Invariant,
+    pub invariant: Check,
     /// The true time.
     pub at: Duration,
     /// Which member did what, and why that violates the invariant.
@@ -90,6 +74,8 @@ pub struct Findings {
     /// The first violations of the run, oldest first.
     pub violations: Vec<Violation>,
     pub violations_total: u64,
+    /// The checks that could have failed.
+    pub applied: BTreeSet<Check>,
     /// The longest time during which two servers could acknowledge commits where the guarantee
     /// allows it.
     pub overlap_longest: Duration,
@@ -99,10 +85,17 @@ pub struct Findings {
 }
 
 impl Findings {
-    fn add_violation(&mut self, invariant: Invariant, at: Duration, what: String) {
+    fn add_violation(&mut self, invariant: Check, at: Duration, what: String) {
         self.violations_total += 1;
         if self.violations.len() < VIOLATIONS_MAX {
             self.violations.push(Violation { invariant, at, what });
+        }
+    }
+
+    /// Notes that the run is in a situation in which this check could fail.
+    fn applies_if(&mut self, check: Check, condition: bool) {
+        if condition {
+            self.applied.insert(check);
         }
     }
 

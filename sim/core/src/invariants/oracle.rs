@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Applied, Command, ControlState, SyncConfig};
+use pg_replica_protocol::control::{Applied, Command, ControlState, HistoryEntry, SyncConfig};
 use pg_replica_protocol::ha::{Divergence, RaftView};
 use pg_replica_protocol::ids::{CommandId, Epoch, NodeId};
 
@@ -30,9 +30,10 @@ use super::i10_answers::Answers;
 use super::i11_event_log::EventLog;
 use super::i14_no_abandoned_commit::NoAbandonedCommit;
 use super::i15_no_needless_intervention::{Conditions, Intervention, NoNeedlessIntervention};
+use super::lemmas::{DetachedReport, Lemmas};
 use super::rare::RareStates;
 use super::view::{Exemption, Exemptions, Healed, RequestAnswer, Window, WorldView};
-use super::{Findings, Violation};
+use super::{Check, Findings, Violation};
 
 /// The numbers of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,6 +78,7 @@ struct Inner {
     event_log: EventLog,
     no_abandoned_commit: NoAbandonedCommit,
     no_needless_intervention: NoNeedlessIntervention,
+    lemmas: Lemmas,
     rare: RareStates,
     raft_views: BTreeMap<NodeId, RaftView>,
     ineligible: Option<(Epoch, NodeId)>,
@@ -141,6 +143,12 @@ impl Oracle {
         self.lock().bounded_loss.no_position_reported(at, node, epoch);
     }
 
+    /// A member sends a report that it has detached.
+    pub fn detached(&self, report: DetachedReport) {
+        let at = (self.true_time)();
+        Lemmas::detached(at, report, &mut self.lock().findings);
+    }
+
     /// A member starts a PostgreSQL operation.
     pub fn operation(&self, node: NodeId) {
         let at = (self.true_time)();
@@ -185,12 +193,21 @@ impl Oracle {
         inner.exemptions.windows.push(Window { node: Some(node), exemption, from: at, until });
     }
 
-    /// From now on clocks may differ by more than `clock_rate_ppm`, also after the fault has ended.
-    pub fn clocks_beyond_rate(&self) {
-        let from = (self.true_time)();
-        let exemption = Exemption::ClockBeyondRate;
-        let window = Window { node: None, exemption, from, until: Duration::MAX };
-        self.lock().exemptions.windows.push(window);
+    /// Whether the rates of the clocks now differ by more than `clock_rate_ppm`. The guarantee
+    /// applies again once the leases that were granted in the meantime have expired.
+    pub fn clocks_changed(&self, are_beyond_rate: bool) {
+        let at = (self.true_time)();
+        let inner = &mut *self.lock();
+        let last_lease_end = at + inner.newest.longest_lease_wait() * 2;
+        let windows = &mut inner.exemptions.windows;
+        match windows.iter_mut().find(|window| window.until == Duration::MAX) {
+            Some(open) if !are_beyond_rate => open.until = last_lease_end,
+            None if are_beyond_rate => {
+                let exemption = Exemption::ClockBeyondRate;
+                windows.push(Window { node: None, exemption, from: at, until: Duration::MAX });
+            }
+            Some(_) | None => {}
+        }
     }
 
     /// The next end of a lease. The world must show all servers right after it.
@@ -220,12 +237,16 @@ impl Oracle {
         let inner = &mut *self.lock();
         inner.single_writer.check_servers(at, view, &inner.exemptions, &mut inner.findings);
         inner.self_fencing.check_servers(at, view, &inner.exemptions, &mut inner.findings);
+        inner.lemmas.check_servers(at, view, &inner.exemptions, &mut inner.findings);
         let elected = &inner.newest.elected;
+        let is_over = |epoch| epoch < elected.epoch || inner.newest.has_no_primary();
+        let mut epochs = view.servers.iter().filter_map(|server| server.primary_epoch);
+        inner.findings.applies_if(Check::I1, epochs.any(is_over));
         let lease_end = elected.primary.and_then(|it| inner.self_fencing.until(it, elected.epoch));
         inner.no_abandoned_commit.check_servers(at, &inner.newest, view, lease_end);
     }
 
-    /// Checks all servers for I1, I5 and I9. Called ten times a second.
+    /// Checks all servers for I1, I4, I5 and I9. Called ten times a second.
     pub fn tick(&self, view: &WorldView) {
         self.check_servers(view);
         let at = (self.true_time)();
@@ -236,6 +257,7 @@ impl Oracle {
         let leader = leader.filter(|(_, view)| view.voters.len() != 1).map(|(node, _)| *node);
         inner.liveness.set_raft_leader(leader);
         inner.liveness.check_servers(at, view, &mut inner.findings);
+        inner.bounded_loss.check_servers(&inner.newest, view, &mut inner.findings);
     }
 
     /// I15: the event with this index has begun.
@@ -253,7 +275,10 @@ impl Oracle {
     pub fn conditions(&self, conditions: Conditions) {
         let at = (self.true_time)();
         let inner = &mut *self.lock();
-        inner.no_needless_intervention.tick(at, &inner.newest, conditions);
+        let check = &mut inner.no_needless_intervention;
+        let applies = check.had_harmless_disturbance(at, &inner.newest.settings.timing);
+        inner.findings.applies_if(Check::I15, applies);
+        check.tick(at, &inner.newest, conditions);
     }
 
     /// I15: an intervention that neither a server nor the Raft log shows.
@@ -303,6 +328,17 @@ impl Oracle {
         let inner = self.lock();
         let (epoch, node) = inner.ineligible?;
         (inner.newest.has_no_primary() && inner.newest.elected.epoch == epoch).then_some(node)
+    }
+
+    /// Notes that one of the world's own checks could have failed.
+    pub fn applies(&self, check: Check) {
+        self.lock().findings.applies_if(check, true);
+    }
+
+    /// Every entry that the cluster's history has had, oldest first.
+    #[must_use]
+    pub fn history(&self) -> Vec<HistoryEntry> {
+        self.lock().event_log.history().cloned().collect()
     }
 
     /// Counts a rare state that only the simulated world can see.
@@ -464,6 +500,7 @@ impl Inner {
         let is_allowed_late = self.single_writer.is_allowed_late(ack, &self.exemptions);
         self.membership.acknowledged(ack, lease_until, is_allowed_late, findings);
         self.durability.acknowledged(ack, findings);
+        self.lemmas.acknowledged(ack, &self.newest, findings);
         self.no_abandoned_commit.acknowledged(ack);
         if !overlaps {
             self.bounded_loss.acknowledged(ack);
@@ -477,6 +514,7 @@ impl Inner {
             self.summary.primaries.push((at, server));
         }
         self.single_writer.became_primary(epoch, rows);
+        self.lemmas.became_primary(rows);
         self.one_primary.became_primary(at, primary, &mut self.findings);
         self.durability.became_primary(at, server, epoch, rows, &mut self.findings);
         EventLog::became_primary(at, server, rows, &mut self.findings);
@@ -514,13 +552,20 @@ impl Inner {
             return;
         }
         self.rare.applied(applied);
+        if let Command::Operate { id, .. } = command {
+            self.answers.committed(*id);
+        }
         if *applied == Applied::Done {
             self.bounded_loss.elected(at, command, &self.newest, &mut self.findings);
             self.no_abandoned_commit.applied(at, command, &self.newest, &mut self.findings);
-            if let Command::EndEpoch { epoch, .. } | Command::StepDown { epoch, .. } = command {
+            self.lemmas.applied(command, &self.newest);
+            if let Command::EndEpoch { epoch, .. } | Command::StepDown { epoch, .. } = command
+                && *epoch >= self.newest.elected.epoch
+            {
                 self.intervened(at, Intervention::EndEpoch(*epoch));
             }
             if let Command::ProposeSync { target: SyncConfig::SingleCopy { .. }, .. } = command {
+                self.findings.applies_if(Check::SingleCopy, true);
                 self.intervened(at, Intervention::SingleCopy);
             }
         }
@@ -535,128 +580,4 @@ impl Inner {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::Invariant;
-    use super::super::testing::{commit, ms, origin, primary, rows, standby, state, sync_commit};
-    use super::*;
-    use pg_replica_protocol::control::Mode;
-    use pg_replica_protocol::ids::SystemId;
-
-    fn oracle() -> Oracle {
-        Oracle::new(|| ms(100))
-    }
-
-    fn became(server: u64, epoch: u64, numbers: &[u64]) -> Fact {
-        Fact::BecamePrimary {
-            server: NodeId(server),
-            epoch: Epoch(epoch),
-            history: vec![origin(u32::try_from(epoch).expect("small"), epoch, 0)],
-            system_id: SystemId(1),
-            rows: rows(numbers),
-        }
-    }
-
-    fn elect(oracle: &Oracle, version: u64, epoch: u64, primary: u64) {
-        oracle.control(NodeId(primary), &Arc::new(state(version, epoch, Some(primary))));
-        oracle.lease(NodeId(primary), Epoch(epoch), ms(10_000));
-    }
-
-    #[test]
-    fn a_correct_failover_has_no_violations() {
-        let oracle = oracle();
-        elect(&oracle, 2, 1, 1);
-        oracle.fact(became(1, 1, &[]));
-        oracle.fact(Fact::Acknowledged(sync_commit(10, 1, 1, 1)));
-        oracle.fact(Fact::ProcessEnded {
-            server: NodeId(1),
-            role: pg_replica_protocol::postgres::ServerRole::Primary,
-            by: "guard",
-        });
-        oracle.control(NodeId(2), &Arc::new(state(3, 1, None)));
-        elect(&oracle, 4, 2, 2);
-        oracle.fact(became(2, 2, &[1]));
-        oracle.fact(Fact::Acknowledged(sync_commit(20, 2, 2, 2)));
-        oracle.control(NodeId(3), &Arc::new(state(4, 2, Some(2))));
-        let servers = [2, 3].map(NodeId).into();
-        oracle.healed(Healed { at: ms(0), within: ms(50), servers });
-        oracle.tick(&WorldView { servers: vec![primary(2, 2), standby(3, 2, 2)] });
-        oracle.finish(Some((NodeId(2), Epoch(2), &rows(&[1, 2]))), true);
-        assert_eq!(oracle.findings().violations, Vec::new());
-        assert_eq!(oracle.recovered_at(), Some(ms(100)));
-        let summary = oracle.summary();
-        assert_eq!((summary.acknowledged, summary.primaries.len(), summary.lost_rows), (2, 2, 0));
-        assert_eq!(oracle.reached().count(RareState::PromotionBeforeOldPrimaryStopped), 0);
-    }
-
-    #[test]
-    fn a_second_writer_violates_several_invariants_and_each_is_reported() {
-        let oracle = oracle();
-        elect(&oracle, 2, 1, 1);
-        oracle.fact(became(1, 1, &[]));
-        elect(&oracle, 4, 2, 2);
-        oracle.fact(became(2, 2, &[]));
-        oracle.fact(Fact::Acknowledged(commit(20, 2, 2, 1)));
-        oracle.fact(Fact::Acknowledged(commit(10_001, 1, 1, 2)));
-        let broken: Vec<Invariant> =
-            oracle.findings().violations.iter().map(|v| v.invariant).collect();
-        assert_eq!(broken, [Invariant::I1, Invariant::I5]);
-        assert_eq!(oracle.violations_total(), 2);
-    }
-
-    #[test]
-    fn a_freeze_is_exempt_only_if_it_stopped_the_clock() {
-        let exempt_until = |since, lease_end, with_clock| {
-            let oracle = oracle();
-            oracle.lease(NodeId(1), Epoch(1), ms(lease_end));
-            oracle.thawed(NodeId(1), ms(since), with_clock);
-            let inner = oracle.lock();
-            let covers = |at| inner.exemptions.covers(NodeId(1), ms(at));
-            (0..1_000).filter(|at| covers(*at)).max()
-        };
-        assert_eq!(exempt_until(10, 400, false), None);
-        assert_eq!(exempt_until(10, 90, false), None);
-        assert_eq!(exempt_until(10, 400, true), Some(490));
-    }
-
-    #[test]
-    fn freezes_with_the_clock_during_one_lease_add_up() {
-        let oracle = oracle();
-        oracle.lease(NodeId(1), Epoch(1), ms(400));
-        for since in [10, 80] {
-            oracle.thawed(NodeId(1), ms(since), true);
-        }
-        let covers = |at| oracle.lock().exemptions.covers(NodeId(1), ms(at));
-        assert!(covers(510) && !covers(511));
-    }
-
-    #[test]
-    fn a_row_that_is_missing_at_the_end_is_reported() {
-        let oracle = oracle();
-        let mut quorum_sync = state(2, 1, Some(1));
-        quorum_sync.settings.mode = Mode::QuorumSync;
-        oracle.control(NodeId(1), &Arc::new(quorum_sync));
-        oracle.lease(NodeId(1), Epoch(1), ms(10_000));
-        oracle.fact(Fact::Acknowledged(sync_commit(10, 1, 1, 1)));
-        oracle.finish(Some((NodeId(1), Epoch(1), &[])), true);
-        let first = oracle.first_violation().expect("a lost row");
-        assert_eq!(first.invariant, Invariant::I3);
-    }
-
-    #[test]
-    fn a_member_that_applies_old_states_late_is_correct() {
-        let oracle = oracle();
-        let states: Vec<Arc<ControlState>> = [(2, 1, Some(1)), (3, 1, None), (4, 2, Some(2))]
-            .into_iter()
-            .map(|(version, epoch, primary)| Arc::new(state(version, epoch, primary)))
-            .collect();
-        for (node, last) in [(2, 3), (3, 1), (1, 3), (3, 3)] {
-            for state in &states[..last] {
-                if node != 3 || last == 1 || state.version > 2 {
-                    oracle.control(NodeId(node), state);
-                }
-            }
-        }
-        assert_eq!(oracle.findings().violations, Vec::new());
-        assert_eq!(oracle.newest().version, 4);
-    }
-}
+mod tests;

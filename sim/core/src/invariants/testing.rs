@@ -9,7 +9,7 @@ use pg_replica_protocol::postgres::{ServerRole, SyncStandbys, TimelineOrigin};
 
 use crate::record::facts::{Acknowledged, Row};
 
-use super::{Findings, Invariant, ServerView};
+use super::{Check, Findings, ServerView};
 
 pub(super) fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -97,6 +97,8 @@ pub(super) fn primary(node: u64, epoch: u64) -> ServerView {
     ServerView {
         node: NodeId(node),
         could_acknowledge: true,
+        has_lease: true,
+        has_waiting_commits: false,
         primary_epoch: Some(Epoch(epoch)),
         synchronous: false,
         role: ServerRole::Primary,
@@ -114,6 +116,7 @@ pub(super) fn primary(node: u64, epoch: u64) -> ServerView {
 pub(super) fn standby(node: u64, of: u64, epoch: u64) -> ServerView {
     ServerView {
         could_acknowledge: false,
+        has_lease: false,
         primary_epoch: None,
         role: ServerRole::Standby,
         streaming_from: Some(NodeId(of)),
@@ -123,7 +126,7 @@ pub(super) fn standby(node: u64, of: u64, epoch: u64) -> ServerView {
 
 /// Asserts that there is exactly one violation, of `invariant`, and that its text contains `part`.
 #[track_caller]
-pub(super) fn assert_violation(findings: &Findings, invariant: Invariant, part: &str) {
+pub(super) fn assert_violation(findings: &Findings, invariant: Check, part: &str) {
     assert_eq!(findings.violations.len(), 1, "{:?}", findings.violations);
     let violation = &findings.violations[0];
     assert_eq!(violation.invariant, invariant);

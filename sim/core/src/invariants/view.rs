@@ -17,6 +17,10 @@ pub struct ServerView {
     /// primary and accepts clients, its commit fence does not refuse, and enough synchronous
     /// standbys are connected under the current epoch and can be reached.
     pub could_acknowledge: bool,
+    /// Whether it runs as a primary, accepts clients, and its commit fence does not refuse.
+    pub has_lease: bool,
+    /// Whether a commit is waiting for the disk or for standbys.
+    pub has_waiting_commits: bool,
     /// The epoch in which it runs as primary; `None` if it does not.
     pub primary_epoch: Option<Epoch>,
     /// Whether its commits wait for standbys.

@@ -147,6 +147,7 @@ pub async fn run_until(
     end: impl Future<Output = ()>,
 ) {
     let mut nemesis = Nemesis::new(plan, machines);
+    nemesis.set_distances();
     for (at, step) in steps(plan) {
         machines.sleep_until(began + at).await;
         match step {
@@ -549,13 +550,16 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
         }
     }
 
+    /// Distance is not a fault, so it outlasts them all.
+    fn set_distances(&self) {
+        for ((from, to), _) in self.plan.cluster.distances() {
+            self.update_link((Endpoint::Host(from), Endpoint::Host(to)));
+        }
+    }
+
     fn update_link(&self, way: (Endpoint, Endpoint)) {
-        let Some(flaws) = self.links.get(&way).filter(|flaws| !flaws.is_empty()) else {
-            self.machines.clear_link(way.0, way.1);
-            return;
-        };
         let mut fault = LinkFault::default();
-        for (_, flaw) in flaws {
+        for (_, flaw) in self.links.get(&way).into_iter().flatten() {
             match flaw {
                 LinkFlaw::Loss { percent } => fault.loss = fault.loss.max(fraction(*percent)),
                 LinkFlaw::Duplicate { percent } => {
@@ -576,7 +580,15 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 }
             }
         }
-        self.machines.set_link(way.0, way.1, fault);
+        let mut distances = self.plan.cluster.distances();
+        let distance =
+            distances.find(|((from, to), _)| way == (Endpoint::Host(*from), Endpoint::Host(*to)));
+        fault.extra += distance.map(|(_, time)| time).unwrap_or_default();
+        if fault == LinkFault::default() {
+            self.machines.clear_link(way.0, way.1);
+        } else {
+            self.machines.set_link(way.0, way.1, fault);
+        }
     }
 
     fn update_disk(&self, node: NodeId) {
@@ -657,6 +669,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
         }
         self.machines.note("all faults end".into());
         self.machines.heal_everything();
+        self.set_distances();
     }
 }
 

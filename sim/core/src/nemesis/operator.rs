@@ -24,8 +24,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 pub trait RequestChannel: FaultInjector + Send + Sync + 'static {
     /// How long the operator tries to get a request carried out.
     const REQUEST_LIMIT: Duration;
-    /// Whether the request to add a replacement is repeated if it is not carried out.
-    const REPEATS_ADD: bool;
 
     /// The operator's notes.
     fn requests(&self) -> &Mutex<Requests>;
@@ -102,8 +100,7 @@ pub fn replace_member<W: RequestChannel>(world: &Arc<W>, old: NodeId, new: NodeI
 
 async fn add<W: RequestChannel>(world: &W, node: NodeId, witness: bool) {
     let limit = world.true_time() + W::REQUEST_LIMIT;
-    while !is_done(&carry_out(world, ClusterRequest::Add { node, witness }).await) && W::REPEATS_ADD
-    {
+    while !is_done(&carry_out(world, ClusterRequest::Add { node, witness }).await) {
         W::wait(RETRY_INTERVAL).await;
         if world.true_time() >= limit || world.is_member(node) {
             return;

@@ -196,11 +196,10 @@ impl RunningServer<'_> {
 
     /// Writes the WAL of a large transaction that has not committed yet.
     pub(super) fn bulk_load(&mut self) {
-        const BYTES: u64 = 4 << 20;
         if !self.run.is_writable() {
             return;
         }
-        for _ in 0..BYTES / MESSAGE_BYTES_MAX {
+        for _ in 0..super::BULK_LOAD_BYTES / MESSAGE_BYTES_MAX {
             self.dir.append(self.run.epoch, None, MESSAGE_BYTES_MAX);
         }
         self.begin_flush();

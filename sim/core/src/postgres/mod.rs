@@ -47,3 +47,6 @@ pub(crate) use routed::RoutedBackend;
 pub use server::{FOREIGN_ROW, FOREIGN_SYSTEM_ID, Server, ServerConfig};
 pub use session::{ConnectError, Session, SessionEnded, VisibleRows, WriteOutcome};
 pub use wire::Registry;
+
+/// The WAL that the fault `bulk-load` writes.
+pub(crate) const BULK_LOAD_BYTES: u64 = 4 << 20;

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::Future;
+use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -226,13 +227,19 @@ impl Postgres for SimPostgres {
         match check {
             Check::Disk => {
                 self.outlast(PostgresFlaw::DiskStall).await;
+                let state_disk = core.host.disk().sync_small_file().await;
+                let is_state_disk_full = match state_disk {
+                    Ok(()) => false,
+                    Err(error) if error.kind() == ErrorKind::StorageFull => true,
+                    Err(error) => return Err(CheckFailure::Dead(Diagnostic::public(error))),
+                };
                 if core.state().flaws.has(PostgresFlaw::DataVolumeFull) {
                     return Err(CheckFailure::Full {
                         directory: "data".into(),
                         is_tablespace: false,
                     });
                 }
-                let is_full = core.state().flaws.has(PostgresFlaw::DiskFull);
+                let is_full = is_state_disk_full || core.state().flaws.has(PostgresFlaw::DiskFull);
                 if is_full { Err(CheckFailure::Refused("the disk is full".into())) } else { Ok(()) }
             }
             Check::OwnLogin => {

@@ -199,6 +199,10 @@ impl Server {
     /// Switches a fault on or off. Recycling WAL happens once, when it is switched on.
     pub fn set_flaw(&self, flaw: PostgresFlaw, on: bool) {
         let mut state = self.0.state();
+        if flaw == PostgresFlaw::Hang && state.flaws.has(flaw) {
+            // However many faults overlap, they make one pause.
+            self.0.host.resume(ProcessKind::Postgres);
+        }
         if on {
             state.flaws.0.insert(flaw);
         } else {
@@ -206,7 +210,6 @@ impl Server {
         }
         match flaw {
             PostgresFlaw::Hang if on => self.0.host.pause(ProcessKind::Postgres),
-            PostgresFlaw::Hang => self.0.host.resume(ProcessKind::Postgres),
             PostgresFlaw::WalsenderStuck => {
                 self.0.with_running_server(&mut state, |server| server.send_wal())
             }
@@ -230,7 +233,8 @@ impl Server {
                 state.directory.iter_mut().for_each(|own| own.has_damaged_file |= on);
             }
             PostgresFlaw::ForeignData => self.0.show_foreign_data(&mut state, on),
-            PostgresFlaw::WalRecycled
+            PostgresFlaw::Hang
+            | PostgresFlaw::WalRecycled
             | PostgresFlaw::BulkLoad
             | PostgresFlaw::SlowStop
             | PostgresFlaw::SlowExit
@@ -476,6 +480,14 @@ impl Server {
         receiver.is_streaming() && receiver.upstream.node == upstream
     }
 
+    /// Whether it is a primary, or a standby with an upstream, even if that is not connected.
+    #[must_use]
+    pub fn may_extend_wal(&self) -> bool {
+        let state = self.0.state();
+        let may_extend = |run: &Running| run.role == ServerRole::Primary || run.receiver.is_some();
+        state.running.as_ref().is_some_and(may_extend)
+    }
+
     /// Why the upstream refused the last connection; `None` while the standby streams.
     #[must_use]
     pub fn refusal(&self) -> Option<String> {
@@ -507,7 +519,7 @@ fn foreign() -> Directory {
 impl Core {
     /// Creates a database of another cluster in an empty directory, or removes it again.
     fn show_foreign_data(&self, state: &mut State, on: bool) {
-        if on && state.directory.is_none() {
+        if on && state.directory.is_none() && state.tool.is_none() {
             state.directory = Some(foreign());
         }
         if !on

@@ -14,9 +14,6 @@ use super::wire::{Input, Link, ReplicationMessage};
 use crate::record::facts::{Row, UnacknowledgedRow};
 use crate::scenario::PostgresFlaw;
 
-/// The extra time that a slow start or stop takes.
-const SLOWDOWN: Duration = Duration::from_secs(4);
-
 #[derive(Default)]
 pub(super) struct State {
     /// The data directory; `None` if it is empty.
@@ -69,22 +66,22 @@ impl ActiveFlaws {
 
     /// The extra time that an operation takes because of this fault.
     pub(super) fn extra_time(&self, flaw: PostgresFlaw) -> Duration {
-        if self.has(flaw) { SLOWDOWN } else { Duration::ZERO }
+        if self.has(flaw) { flaw.slowdown() } else { Duration::ZERO }
     }
 
     /// The extra time in which a shutdown waits for sessions to unmap their memory.
     pub(super) fn extra_exit_time(&self) -> Duration {
-        self.extra_time(PostgresFlaw::SlowExit) * 3
+        self.extra_time(PostgresFlaw::SlowExit)
     }
 
     /// The extra time in which a promotion resets unlogged tables.
     pub(super) fn extra_reset_time(&self) -> Duration {
-        self.extra_time(PostgresFlaw::SlowPromotion) * 2
+        self.extra_time(PostgresFlaw::SlowPromotion)
     }
 
     /// The extra time to replay the existing WAL, after a crash and before a promotion.
     pub(super) fn extra_replay_time(&self) -> Duration {
-        self.extra_time(PostgresFlaw::SlowRecovery) * 5
+        self.extra_time(PostgresFlaw::SlowRecovery)
     }
 }
 

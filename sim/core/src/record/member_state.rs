@@ -1,6 +1,6 @@
 //! The state of a member at an instant: its host, its node, its lease and its PostgreSQL server.
 //!
-//! These states are used to measure coverage and to draw a recorded run.
+//! These states are used to draw a recorded run.
 
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Epoch, Term};

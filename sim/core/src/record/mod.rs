@@ -2,10 +2,9 @@
 //!
 //! The invariant checks consume the [`facts`]. For debugging, the [`trace`] shows the
 //! [`member_state`] next to each line, and a timeline can be drawn from a [`recording`].
-//! [`coverage`] and [`sometimes`] count the states that a run reached. [`plan_time`] expresses
-//! times relative to the start of the plan.
+//! [`sometimes`] counts the rare states that a run reached. [`plan_time`] expresses times
+//! relative to the start of the plan.
 
-pub mod coverage;
 pub mod facts;
 pub mod member_state;
 pub mod plan_time;

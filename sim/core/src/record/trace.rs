@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 
+use super::plan_time::PlanTime;
+
 /// The maximum number of lines kept in memory, about 100 MB. Later lines are only hashed.
 const LINES_MAX: usize = 1_000_000;
 
@@ -140,13 +142,12 @@ impl Trace {
     }
 
     /// Formats the trace as a table: one row for each line, one column with the state of each node,
-    /// and faults across all columns. `last` limits the table to that many lines at the end.
+    /// and faults across all columns. The times count from `began`, like those of the plan.
     #[must_use]
-    pub fn table(&self, nodes: &[NodeId], last: Option<usize>) -> String {
-        let skip = last.map_or(0, |last| self.lines.len().saturating_sub(last));
+    pub fn table(&self, nodes: &[NodeId], began: Duration) -> String {
         let mut table = Table::new(nodes);
-        for (number, line) in self.lines.iter().enumerate() {
-            table.line(line, number >= skip);
+        for line in &self.lines {
+            table.line(line, PlanTime::of(line.at, began));
         }
         table.out
     }
@@ -172,16 +173,13 @@ impl Table {
         Self { nodes: nodes.to_vec(), latest: BTreeMap::new(), out }
     }
 
-    fn line(&mut self, line: &TraceLine, show: bool) {
+    fn line(&mut self, line: &TraceLine, at: PlanTime) {
         if line.kind == LineKind::MemberState
             && let Some(node) = line.node
         {
             self.latest.insert(node, line.text.clone());
         }
-        if !show {
-            return;
-        }
-        let seconds = format!("{:>9.4}s ", line.at.as_secs_f64());
+        let seconds = format!("{:>9.4}s ", at.as_secs_f64());
         self.out.push_str(&seconds);
         match line.kind {
             LineKind::Event | LineKind::MemberState => {
@@ -256,7 +254,7 @@ mod tests {
 
     #[test]
     fn the_table_has_a_column_per_node_and_faults_across() {
-        let table = sample(true).table(&[NodeId(1), NodeId(2)], None);
+        let table = sample(true).table(&[NodeId(1), NodeId(2)], Duration::ZERO);
         let lines: Vec<&str> = table.lines().collect();
         assert!(lines[0].contains("n1") && lines[0].contains("n2"), "{table}");
         assert!(lines[2].contains(" primary e1 0/64") && lines[2].contains("*standby"), "{table}");
@@ -265,9 +263,8 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_table_still_knows_what_each_node_is() {
-        let table = sample(true).table(&[NodeId(1), NodeId(2)], Some(1));
-        assert_eq!(table.lines().count(), 2);
-        assert!(table.contains(" primary e1 0/64"), "{table}");
+    fn the_times_in_the_table_are_those_of_the_plan() {
+        let table = sample(true).table(&[NodeId(1), NodeId(2)], Duration::from_millis(3));
+        assert!(table.contains("-0.0020s") && table.contains(" 0.0000s ~~~ partition"), "{table}");
     }
 }

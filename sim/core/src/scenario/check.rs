@@ -12,9 +12,12 @@ use pg_replica_protocol::ids::NodeId;
 use super::fault::{DiskFlaw, Fault, LinkFlaw, Shape};
 use super::format::{Wrong, to_table, write_duration};
 use super::guarantee::outside_guarantee;
-use super::plan::{Cluster, EndPrimary, Overlap, Plan, PlanEvent};
+use super::plan::{Cluster, EndPrimary, Overlap, Plan, PlanEvent, ZonePair};
 use super::request::ClusterRequest;
 use super::target::Target;
+
+/// The largest number of writers, of readers and of routers.
+pub(super) const CLIENTS_MAX: u32 = 100;
 
 /// Checks a plan whose events are in the order of its file.
 pub(super) fn check_plan(plan: &Plan) -> Result<(), Wrong> {
@@ -58,9 +61,9 @@ pub(super) fn check_head(plan: &Plan) -> Result<(), Wrong> {
     require(has_world, "", "`messages_only` and `sockets_only` exclude each other")?;
     must_be(plan.duration >= Duration::from_secs(1), "duration", "at least 1s")?;
     check_cluster(&plan.cluster).map_err(|wrong| wrong.within("cluster"))?;
-    must_be((1..=100).contains(&workload.writers), "workload.writers", "from 1 to 100")?;
-    must_be(workload.readers <= 100, "workload.readers", "at most 100")?;
-    must_be(workload.routers <= 100, "workload.routers", "at most 100")?;
+    must_be((1..=CLIENTS_MAX).contains(&workload.writers), "workload.writers", "from 1 to 100")?;
+    must_be(workload.readers <= CLIENTS_MAX, "workload.readers", "at most 100")?;
+    must_be(workload.routers <= CLIENTS_MAX, "workload.routers", "at most 100")?;
     must_be(workload.stale <= workload.writers, "workload.stale", "at most `writers`")?;
     must_be(!workload.think.is_zero(), "workload.think", "at least 1ms")?;
     must_be(!workload.timeout.is_zero(), "workload.timeout", "at least 1ms")?;
@@ -68,7 +71,7 @@ pub(super) fn check_head(plan: &Plan) -> Result<(), Wrong> {
     let are_within = expect.silent.iter().all(|(from, to)| from < to && *to <= plan.duration);
     must_be(are_within, "expect.silent", "spans within the run")?;
     let Some(violation) = &expect.violation else { return Ok(()) };
-    let others = ["expect", "client", "health", "log", "panic", "R10"];
+    let others = ["expect", "client", "health", "log", "panic", "R1", "R7", "R10"];
     let is_known = (1..=15).any(|number| *violation == format!("I{number}"))
         || others.contains(&violation.as_str());
     must_be(is_known, "expect.violation", &format!("one of I1 to I15, {}", others.join(", ")))?;
@@ -96,13 +99,25 @@ fn check_cluster(cluster: &Cluster) -> Result<(), Wrong> {
     }
     let have_members = !cluster.zones.iter().any(BTreeSet::is_empty);
     must_be(have_members, "zones", "lists of members, such as [[1, 2], [3]]")?;
+    let zones = 1..=cluster.zones.len();
+    for pair @ ZonePair(one, other) in cluster.round_trips.keys() {
+        let why = format!("`{pair}` must name two different zones from `zones`");
+        let are_zones = one != other && zones.contains(one) && zones.contains(other);
+        require(are_zones, &format!("round_trips.{pair}"), &why)?;
+    }
+    let (least, most) = (cluster.raft_election_min, cluster.raft_election_max);
+    must_be(!cluster.raft_heartbeat.is_zero(), "raft_heartbeat", "at least 1ms")?;
+    let what = "at least twice `raft_heartbeat`";
+    must_be(least >= cluster.raft_heartbeat * 2, "raft_election_min", what)?;
+    let what = "longer than `raft_election_min` by at least half of `raft_heartbeat`";
+    must_be(most >= least + cluster.raft_heartbeat / 2, "raft_election_max", what)?;
     must_be((1..=1_000).contains(&cluster.size), "size", "from 1 to 1000")?;
     must_be(cluster.snapshot_every >= 10, "snapshot_every", "at least 10")?;
     cluster.timing.check().map_err(|wrong| Wrong::at("", wrong.why))
 }
 
 /// Checks the number of members that vote.
-pub(super) fn check_size(nodes: u64, witnesses: u64) -> Result<(), Wrong> {
+fn check_size(nodes: u64, witnesses: u64) -> Result<(), Wrong> {
     let voters = nodes.saturating_add(witnesses);
     let why = format!(
         "{nodes} nodes and {witnesses} witnesses are {voters} voters; the number must be odd, \

@@ -411,6 +411,39 @@ impl PostgresFlaw {
     pub fn happens_once(self) -> bool {
         matches!(self, Self::BulkLoad | Self::WalRecycled | Self::FileDamaged)
     }
+
+    /// How much longer an operation takes if it begins during this fault.
+    #[must_use]
+    pub fn slowdown(self) -> Duration {
+        let seconds = [
+            (Self::SlowStart, 4),
+            (Self::SlowStop, 4),
+            (Self::SlowPromotion, 8),
+            (Self::SlowExit, 12),
+            (Self::SlowRecovery, 20),
+        ];
+        let own = seconds.into_iter().find(|(flaw, _)| *flaw == self);
+        Duration::from_secs(own.map_or(0, |(_, seconds)| seconds))
+    }
+
+    /// Whether a running server shows no sign of it.
+    fn is_latent(self) -> bool {
+        matches!(
+            self,
+            Self::SlowStop
+                | Self::SlowExit
+                | Self::StopHangs
+                | Self::StopFails
+                | Self::SlowStart
+                | Self::SlowRecovery
+                | Self::SlowPromotion
+                | Self::CheckpointerStuck
+                | Self::LongTransaction
+                | Self::RewindFails
+                | Self::BaseBackupFails
+                | Self::WalsenderStuck
+        )
+    }
 }
 
 /// A fault of a node's network connections.
@@ -489,6 +522,20 @@ impl Fault {
                     | Self::HalfOpen { .. }
                     | Self::Request { .. }
             )
+    }
+
+    /// Whether it is over as soon as it has happened. A killed server is restarted by its node.
+    #[must_use]
+    pub fn is_momentary(&self) -> bool {
+        self.happens_once() || matches!(self, Self::Crash { process: Process::Postgres, .. })
+    }
+
+    /// Whether it has no symptom until an operation runs into it, or keeps recurring. No
+    /// forecast can know about such a fault.
+    #[must_use]
+    pub fn is_unforeseeable(&self) -> bool {
+        matches!(self, Self::Postgres { flaw, .. } if flaw.is_latent())
+            || matches!(self, Self::CrashLoop { .. })
     }
 
     /// Whether the fault has no effect on a member without PostgreSQL.

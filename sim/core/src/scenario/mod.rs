@@ -1,7 +1,7 @@
 //! Scenarios, profiles and plans: what happens in a run.
 //!
 //! A *scenario* is a file containing timed events and the claim to be proved. A
-//! *profile* is a file with a `[swarm]`, from which random plans are generated. Both become a
+//! *profile* is a file from which each seed draws a random plan. Both become a
 //! [`Plan`], which specifies everything except the random choices, which depend on the seed. A plan
 //! can be saved back to a scenario file; the corpus, `replay` and `shrink` use such files.
 //! `docs/internals/scenarios.md` is the reference for users.
@@ -15,11 +15,12 @@ mod fault;
 mod format;
 mod guarantee;
 mod plan;
+mod profile;
 mod read;
 mod request;
 mod swarm;
 mod target;
-mod vary;
+mod template;
 
 use itertools::Itertools;
 use pg_replica_protocol::rules::Mutant;
@@ -33,9 +34,9 @@ pub use guarantee::outside_guarantee;
 pub use plan::{
     Bounds, Cluster, Core, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload, fnv1a,
 };
+pub use profile::{GENERATOR, Profile};
 pub use read::{Document, files_of, read, read_file};
 pub use request::ClusterRequest;
-pub use swarm::Profile;
 pub use target::{Roles, Side, Target};
 
 /// The name of a mutant in files and on the command line, for example `guard-never-fires`.

@@ -5,7 +5,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use pg_replica_node::runtime::SNAPSHOT_EVERY;
+use itertools::iproduct;
+use pg_replica_node::runtime::{RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY};
 use pg_replica_protocol::control::{Mode, Settings, Timing};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::rules::Mutant;
@@ -15,7 +16,7 @@ use toml::Table;
 use crate::record::sometimes::RareState;
 
 use super::fault::Fault;
-use super::format::{parse_duration, to_table, values, write_duration};
+use super::format::{parse_duration, to_table, values, without_needless_keys, write_duration};
 use super::read::{Document, read};
 use super::request::ClusterRequest;
 use super::target::Target;
@@ -90,6 +91,11 @@ pub struct Cluster {
     /// Timeouts and intervals.
     #[serde(rename = "*", with = "values::timing")]
     pub timing: Timing,
+    /// How often the Raft leader contacts the other members.
+    pub raft_heartbeat: Duration,
+    /// The shortest and the longest time that a member waits before it starts a Raft election.
+    pub raft_election_min: Duration,
+    pub raft_election_max: Duration,
     /// How much WAL a new primary may lack in async mode.
     #[serde(rename = "max_lag")]
     pub max_lag_bytes: u64,
@@ -114,19 +120,40 @@ pub struct Cluster {
     /// The members of zone 1, zone 2, and so on.
     #[serde(skip_serializing_if = "values::is_default")]
     pub zones: Vec<BTreeSet<NodeId>>,
+    /// The round-trip time between two zones. Zones that are not listed are next to each other.
+    #[serde(skip_serializing_if = "values::is_default")]
+    pub round_trips: BTreeMap<ZonePair, Duration>,
+}
+
+/// The numbers of two zones, written as `1-2`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{_0}-{_1}")]
+pub struct ZonePair(pub usize, pub usize);
+
+impl FromStr for ZonePair {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let pair = |(one, other): (&str, &str)| Some(Self(one.parse().ok()?, other.parse().ok()?));
+        let pair = text.split_once('-').and_then(pair);
+        pair.ok_or_else(|| format!("invalid pair of zones {text:?}; write for example 1-2"))
+    }
 }
 
 impl Default for Cluster {
     fn default() -> Self {
-        let Settings { timing, max_lag_bytes, .. } = Settings::default();
+        let Settings { mode, timing, max_lag_bytes, .. } = Settings::default();
         Self {
             nodes: 3,
             witnesses: 0,
-            mode: Mode::Async,
+            mode,
             allow_single_copy: false,
             before_bootstrap: false,
             existing: BTreeSet::new(),
             timing,
+            raft_heartbeat: Duration::from_millis(RAFT_HEARTBEAT_MS),
+            raft_election_min: Duration::from_millis(RAFT_ELECTION_MS.0),
+            raft_election_max: Duration::from_millis(RAFT_ELECTION_MS.1),
             max_lag_bytes,
             wait_for_all: false,
             size: 1,
@@ -136,6 +163,7 @@ impl Default for Cluster {
             no_failover: BTreeSet::new(),
             no_vote: BTreeSet::new(),
             zones: Vec::new(),
+            round_trips: BTreeMap::new(),
         }
     }
 }
@@ -222,7 +250,7 @@ pub struct Expect {
     #[serde(rename = "rare_states", skip_serializing_if = "values::is_default")]
     pub sometimes: BTreeSet<RareState>,
     /// The first violation of the run must be of this kind: `I1` to `I15`, `expect`, `client`,
-    /// `health`, `log` or `panic`.
+    /// `health`, `log`, `panic`, `R1`, `R7` or `R10`.
     pub violation: Option<String>,
 }
 
@@ -332,6 +360,15 @@ impl Cluster {
         (self.nodes + 1..=self.nodes + self.witnesses).contains(&node.0)
     }
 
+    /// The time that a message takes between two members, for all members in distant zones.
+    pub fn distances(&self) -> impl Iterator<Item = ((NodeId, NodeId), Duration)> {
+        self.round_trips.iter().flat_map(|(ZonePair(one, other), round_trip)| {
+            let pairs = iproduct!(&self.zones[one - 1], &self.zones[other - 1]);
+            let directions = pairs.flat_map(|(one, other)| [(*one, *other), (*other, *one)]);
+            directions.map(|direction| (direction, *round_trip / 2))
+        })
+    }
+
     /// The name of this member's zone; `None` if it is in none.
     #[must_use]
     pub fn zone_of(&self, node: NodeId) -> Option<String> {
@@ -419,11 +456,21 @@ impl Plan {
         self.table().to_string()
     }
 
+    /// The same, without the keys that have their default values.
+    #[must_use]
+    pub fn to_short_toml(&self) -> String {
+        let is_same = |table: &Table| self.is_in(&table.to_string());
+        without_needless_keys(self.table(), &["name", "version"], is_same).to_string()
+    }
+
     /// Whether the file of this plan can be read and contains the same plan.
     #[must_use]
     pub fn reads_back(&self) -> bool {
-        let again = read(&self.name, &self.to_toml());
-        matches!(again, Ok(Document::Plan(again)) if *again == *self)
+        self.is_in(&self.to_toml())
+    }
+
+    fn is_in(&self, text: &str) -> bool {
+        matches!(read(&self.name, text), Ok(Document::Plan(plan)) if *plan == *self)
     }
 
     /// A hash of the plan without its seed. It is the same on every computer.

@@ -1,16 +1,18 @@
 //! Reads scenario and profile files.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use pg_replica_protocol::ids::NodeId;
-use serde::Deserialize;
 use toml::{Table, Value};
 
-use super::check::{check_plan, require};
+use crate::invariants::Check;
+
+use super::check::check_plan;
 use super::fault::Fault;
 use super::format::{BadInput, Wrong, from_table};
 use super::plan::{FORMAT, Plan};
-use super::swarm::{Profile, Swarm};
+use super::profile::Profile;
 
 /// The content of a file.
 #[derive(Clone, Debug)]
@@ -27,6 +29,15 @@ impl Document {
         match self {
             Self::Plan(plan) => Plan { seed, ..(**plan).clone() },
             Self::Profile(profile) => profile.plan(seed),
+        }
+    }
+
+    /// The share of the runs in which each check must at least apply.
+    #[must_use]
+    pub fn floors(&self) -> BTreeMap<Check, f64> {
+        match self {
+            Self::Plan(_) => BTreeMap::new(),
+            Self::Profile(profile) => profile.floors.clone(),
         }
     }
 
@@ -105,20 +116,11 @@ pub fn read(file: &str, text: &str) -> Result<Document, BadInput> {
     })
 }
 
-#[derive(Deserialize)]
-struct File {
-    #[serde(rename = "*")]
-    plan: Plan,
-    swarm: Option<Swarm>,
-}
-
 fn document(table: Table) -> Result<Document, Wrong> {
-    let File { mut plan, swarm } = from_table(table)?;
-    if let Some(swarm) = swarm {
-        let why = "a file has either [[event]] or [swarm], not both";
-        require(plan.events.is_empty(), "swarm", why)?;
-        return Ok(Document::Profile(Box::new(Profile::new(plan, swarm)?)));
+    if Profile::is_in(&table) {
+        return Ok(Document::Profile(Box::new(Profile::read(table)?)));
     }
+    let mut plan: Plan = from_table(table)?;
     number_new_hosts(&mut plan);
     check_plan(&plan)?;
     plan.events.sort_by_key(|event| event.at);

@@ -1,273 +1,310 @@
-//! Generates random plans from a profile's budgets. A budget specifies which faults may occur,
-//! along with their probability, frequency and duration.
+//! The generator of random plans. `chaos/profiles/everything.toml` lists what it can draw.
 //!
-//! A fault in a profile takes the same parameters as an event, except that each may be a list or
-//! range to choose from. Generated and hand-written events go through the same parser, so they
-//! always have the same meaning.
+//! 1. A run gets a layout, its settings, and the longest [`Length`] that its faults may have.
+//! 2. A few kinds of faults are enabled. A kind that occurred in every run could hide what happens
+//!    without it (swarm testing).
+//! 3. Each fault gets a kind, a time and a length. Most faults closely follow an earlier one,
+//!    because a protocol is most vulnerable while it is reacting.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Mode, Timing};
-use pg_replica_protocol::ids::{NodeId, millis};
+use itertools::Itertools;
+use pg_replica_protocol::ids::millis;
 use serde::Deserialize;
 use toml::{Table, Value};
 
-use crate::streams::{Concern, Stream, Streams};
+use crate::streams::Stream;
 
-use super::check::{check_event, check_head, check_size, check_target, must_be, require};
-use super::format::values::{Span, split_range};
-use super::format::{Wrong, from_table, write_duration};
-use super::guarantee::{has_older_disk, outside_guarantee, survives_older_disk};
-use super::plan::{Bounds, Plan, PlanEvent};
+use super::check::{must_be, require};
+use super::fault::Fault;
+use super::format::Wrong;
+use super::guarantee::add_if_guaranteed;
+use super::plan::{Bounds, Core, Plan, PlanEvent};
+use super::profile::{check_choices, draw_head, overlay};
+use super::target::Target;
+use super::template::{EventTemplate, choices, draw_number};
 
-/// The share of the runs with `allow_single_copy` that have two data members and a witness.
-const PAIR_CHANCE: f64 = 0.8;
+/// The shortest fault, and the shortest time between two faults that are not simultaneous.
+const INSTANT: Duration = Duration::from_millis(10);
+/// The members need about this long for an election and a promotion.
+const REACTION_TIME: Duration = Duration::from_millis(600);
+/// How long before a fault its `after` fault begins.
+const LEAD_TIME: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+/// I13 tolerates retransmissions, so its clients must not give up a commit during one.
+const LASTING_CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Debug)]
-pub struct Profile {
-    /// Everything that is the same in all runs. It has no events.
-    pub base: Plan,
-    swarm: Swarm,
-}
+/// The share of the faults whose time depends on an earlier fault.
+const FOLLOWING_SHARE: f64 = 0.7;
+/// The share of the faults that are aimed at a member outside the core, once it has been chosen.
+const OUTSIDER_SHARE: f64 = 0.8;
 
-/// The table `[swarm]`. A list that the file leaves out gets the value of `[cluster]`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Swarm {
-    nodes: Vec<u64>,
-    witnesses: Vec<u64>,
-    modes: Vec<Mode>,
-    failover_timeout: Vec<Duration>,
-    max_lag: Vec<u64>,
-    limit_divisor: Vec<u16>,
-    /// The chance that a run uses `quorum-sync` with `allow_single_copy`. Most such runs have two
-    /// data members and a witness.
-    single_copy: f64,
-    /// When faults begin. `None`: at any time.
-    start: Option<Span>,
-    #[serde(rename = "fault")]
-    budgets: Vec<Budget>,
-}
-
-/// The budget of one kind of fault.
+/// The table `[swarm]`.
 #[derive(Clone, Debug, Deserialize)]
-struct Budget {
-    /// That a run has this kind of fault at all. `None`: every run has it.
-    probability: Option<f64>,
-    /// `None`: once.
-    count: Option<Bounds>,
-    /// A plan depends on the order in which they are drawn.
-    #[serde(flatten)]
-    parameters: BTreeMap<String, Value>,
+pub(super) struct Swarm {
+    /// The choices for the longest length in a run. Shorter faults occur as well.
+    longest: Vec<Length>,
+    /// The choices for the number of kinds that a run enables.
+    kinds: Vec<Bounds>,
+    /// The choices for the number of faults in a run.
+    faults: Vec<Bounds>,
+    /// The names of the faults and requests that may occur. `None`: all.
+    only: Option<Vec<String>>,
+    /// The names of the layouts that may occur. `None`: all.
+    layouts: Option<Vec<String>>,
+    layout: Vec<Layout>,
+    kind: Vec<Kind>,
 }
 
-impl Profile {
-    /// The profile of a file. `base` is the file without its `[swarm]`.
-    pub(super) fn new(mut base: Plan, mut swarm: Swarm) -> Result<Self, Wrong> {
-        fn default_to<T>(choices: &mut Vec<T>, default: T) {
-            if choices.is_empty() {
-                choices.push(default);
-            }
-        }
-        check_head(&base)?;
-        let cluster = &mut base.cluster;
-        default_to(&mut swarm.nodes, cluster.nodes);
-        default_to(&mut swarm.witnesses, cluster.witnesses);
-        default_to(&mut swarm.modes, cluster.mode);
-        default_to(&mut swarm.failover_timeout, cluster.timing.failover_timeout());
-        default_to(&mut swarm.max_lag, cluster.max_lag_bytes);
-        // A fault may name only members that every run has.
-        cluster.nodes = swarm.nodes.iter().copied().min().unwrap_or(cluster.nodes);
-        cluster.witnesses = 0;
-        let profile = Self { base, swarm };
-        profile.check().map_err(|wrong| wrong.within("swarm"))?;
-        Ok(profile)
-    }
+/// How long a fault lasts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Length {
+    /// It ends within the failover timeout, so the cluster has to ride it out (I15).
+    Brief,
+    /// It ends within the run, and the cluster has to recover afterward (I9).
+    Temporary,
+    /// It stays, unless it affects the core, which has to make progress regardless (I13).
+    Lasting,
+}
 
-    /// Generates the plan for this seed. The same seed always gives the same plan.
-    #[must_use]
-    pub fn plan(&self, seed: u64) -> Plan {
-        let draw = Streams::new(seed).stream(Concern::Plan);
-        let mut plan = self.base.clone();
-        plan.seed = seed;
-        plan.is_generated = true;
-        plan.cluster.nodes = *draw.pick(&self.swarm.nodes);
-        plan.cluster.witnesses = *draw.pick(&self.swarm.witnesses);
-        plan.cluster.mode = *draw.pick(&self.swarm.modes);
-        plan.cluster.timing.failover_timeout_ms = millis(*draw.pick(&self.swarm.failover_timeout));
-        plan.cluster.max_lag_bytes = *draw.pick(&self.swarm.max_lag);
-        let layout = Streams::new(seed).stream(Concern::Layout);
-        if layout.chance(self.swarm.single_copy) {
-            plan.cluster.mode = Mode::QuorumSync;
-            plan.cluster.allow_single_copy = true;
-            if layout.chance(PAIR_CHANCE) {
-                plan.cluster.nodes = 2;
-                plan.cluster.witnesses = 1;
-            }
+#[derive(Clone, Debug, Deserialize)]
+struct Layout {
+    name: String,
+    weight: u32,
+    /// The kinds of faults that are possible only in this layout.
+    #[serde(default)]
+    kind: Vec<Kind>,
+    /// Keys of `[cluster]`.
+    #[serde(flatten)]
+    cluster: Table,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct Kind {
+    /// How likely a run is to enable this kind, relative to the others.
+    weight: u32,
+    /// A fault that begins a little earlier, and is still in effect when this one begins.
+    after: Option<EventTemplate>,
+    #[serde(flatten)]
+    template: EventTemplate,
+}
+
+impl Swarm {
+    pub(super) fn plan(&self, head: &Table, draw: &Stream) -> Plan {
+        let layouts: Vec<&Layout> = self.layout.iter().collect();
+        let layout = layouts[pick_weighted(&layouts, |it| it.weight, draw)];
+        let mut plan = draw_head(&layout.applied_to(head), draw);
+        let longest = *draw.pick(&self.longest);
+        if longest == Length::Lasting {
+            let at = whole_ms(draw.between(plan.duration / 10, plan.duration * 2 / 5));
+            plan.core = Some(Core { at, without: Target::Minority });
+            // A cluster is bootstrapped only once all its members have met.
+            plan.cluster.before_bootstrap = false;
+            // This setting gives up progress without the members that are away.
+            plan.cluster.wait_for_all = false;
+            plan.workload.timeout = plan.workload.timeout.max(LASTING_CLIENT_TIMEOUT);
         }
-        let mut members: Vec<NodeId> = plan.cluster.members().collect();
-        for budget in &self.swarm.budgets {
-            // Each run contains only some kinds of faults. A fault that happens in every run could
-            // hide what happens without it.
-            if !draw.chance(budget.probability.unwrap_or(1.0)) {
-                continue;
-            }
-            for _ in 0..number(&draw, budget.count.unwrap_or(Bounds { least: 1, most: 1 })) {
-                let event = self.draw(budget, &draw, &members);
-                let added = event.fault.joining().map(|(node, _)| node);
-                members.extend(added.filter(|node| !members.contains(node)));
-                add_if_guaranteed(&mut plan, event);
-            }
+        let enabled = self.enable(layout, &plan, draw);
+        let wanted = draw_number(*draw.pick(&self.faults), draw);
+        // Each enabled kind gets its turn. A fault that the guarantee does not cover is left out.
+        for kind in enabled.iter().cycle().take(wanted as usize) {
+            let at = draw_time(&plan, draw);
+            kind.add_to(&mut plan, at, longest, draw);
         }
-        if !self.swarm.limit_divisor.is_empty() {
-            plan.cluster.limit_divisor = Some(*draw.pick(&self.swarm.limit_divisor));
-        }
-        self.finish(&mut plan);
         plan
     }
 
-    /// Sorts the events of a generated plan, and sets everything that depends on them.
-    pub(super) fn finish(&self, plan: &mut Plan) {
-        plan.events.sort_by_key(|event| event.at);
-        plan.cluster.timing.election_wait_ms = if has_older_disk(plan) {
-            // The promise holds if the other members come back in time. All do when the faults end.
-            millis(plan.duration * 2)
-        } else {
-            self.base.cluster.timing.election_wait_ms
-        };
-        plan.expect = self.base.expect.clone();
+    fn enable<'a>(&'a self, layout: &'a Layout, plan: &Plan, draw: &Stream) -> Vec<&'a Kind> {
+        let mut left: Vec<&Kind> = self.kind.iter().chain(&layout.kind).collect();
+        // I13 is about what the cluster does without an operator.
+        left.retain(|kind| plan.core.is_none() || !kind.is_request());
+        let count = left.len().min(draw_number(*draw.pick(&self.kinds), draw) as usize);
+        (0..count).map(|_| left.remove(pick_weighted(&left, |it| it.weight, draw))).collect()
     }
 
-    fn draw(&self, budget: &Budget, draw: &Stream, members: &[NodeId]) -> PlanEvent {
-        let parameters = budget.parameters.iter();
-        let mut drawn: BTreeMap<String, Value> =
-            parameters.map(|(key, value)| (key.clone(), draw_value(value, draw))).collect();
-        let end = self.base.duration.saturating_sub(Duration::from_millis(100));
-        let start = self.swarm.start.unwrap_or(Span(Duration::ZERO, end));
-        drawn.entry("at".into()).or_insert_with(|| draw_duration(start, draw));
-        for (key, value) in &mut drawn {
-            if value.as_str() == Some("one") {
-                // The plan names the member.
-                *value = format!("node:{}", draw.pick(members).0).into();
-            } else if key == "ppm" && value.as_integer() == Some(0) {
-                // A range such as -5..5 contains 0, which would be no fault.
-                *value = 1.into();
-            }
+    /// Checks all choices, and applies the restrictions.
+    pub(super) fn checked(mut self, head: &Table) -> Result<Self, Wrong> {
+        must_be(!self.longest.is_empty(), "longest", "a list that is not empty")?;
+        for (key, numbers) in [("kinds", &self.kinds), ("faults", &self.faults)] {
+            let is_valid = !numbers.is_empty() && numbers.iter().all(|it| it.most <= 100);
+            must_be(is_valid, key, "a list of numbers or ranges, up to 100")?;
         }
-        let event = read_event(drawn.into_iter().collect(), members)
-            .expect("every possible value was checked when the profile was read");
-        let left = self.base.duration.saturating_sub(event.at);
-        PlanEvent { lasts: event.lasts.map(|lasts| lasts.min(left)), ..event }
+        self.kind = checked_kinds(&self.kind, &check_choices(head)?)?;
+        for (index, layout) in self.layout.iter_mut().enumerate() {
+            layout.check(head).map_err(|wrong| wrong.within(&format!("layout.{index}")))?;
+        }
+        if let Some(only) = &self.only {
+            let kinds = self.kind.iter().chain(self.layout.iter().flat_map(|it| &it.kind));
+            check_names(only, kinds.map(Kind::name), "only")?;
+            let lists = self.layout.iter_mut().map(|it| &mut it.kind).chain([&mut self.kind]);
+            lists.for_each(|kinds| kinds.retain(|kind| only.iter().any(|it| it == kind.name())));
+        }
+        if let Some(layouts) = &self.layouts {
+            check_names(layouts, self.layout.iter().map(|it| it.name.as_str()), "layouts")?;
+            self.layout.retain(|layout| layouts.contains(&layout.name));
+        }
+        require(!self.layout.is_empty(), "layouts", "at least one layout is needed")?;
+        require(
+            !self.kind.is_empty(),
+            "only",
+            "at least one kind must be possible in all layouts",
+        )?;
+        Ok(self)
+    }
+}
+
+impl Layout {
+    fn applied_to(&self, head: &Table) -> Table {
+        let mut head = head.clone();
+        overlay(&mut head, Table::from_iter([("cluster".into(), self.cluster.clone().into())]));
+        head
     }
 
-    fn check(&self) -> Result<(), Wrong> {
-        let Self { base, swarm } = self;
-        for (nodes, witnesses) in itertools::iproduct!(&swarm.nodes, &swarm.witnesses) {
-            check_size(nodes.saturating_sub(base.cluster.no_vote.len() as u64), *witnesses)?;
-        }
-        for timeout in &swarm.failover_timeout {
-            let timing =
-                Timing { failover_timeout_ms: millis(*timeout), ..base.cluster.timing.clone() };
-            timing.check().map_err(|wrong| Wrong::at("failover_timeout", wrong.why))?;
-        }
-        must_be((0.0..=1.0).contains(&swarm.single_copy), "single_copy", "between 0.0 and 1.0")?;
-        let is_within = swarm.start.is_none_or(|Span(_, end)| end < base.duration);
-        must_be(is_within, "start", "a range within the run")?;
-        for (index, budget) in swarm.budgets.iter().enumerate() {
-            self.check_budget(budget).map_err(|wrong| wrong.within(&format!("fault.{index}")))?;
-        }
-        Ok(())
-    }
-
-    /// Reads every possible value of the parameters once, so that an error is reported when the
-    /// profile is read and not in the middle of a sweep.
-    fn check_budget(&self, budget: &Budget) -> Result<(), Wrong> {
-        let is_probability = budget.probability.is_none_or(|it| (0.0..=1.0).contains(&it));
-        must_be(is_probability, "probability", "between 0.0 and 1.0")?;
-        must_be(budget.count.is_none_or(|it| (1..=50).contains(&it.most)), "count", "1 to 50")?;
-        let members: Vec<NodeId> = self.base.cluster.members().collect();
-        let options: Vec<(&String, Vec<Value>)> =
-            budget.parameters.iter().map(|(key, value)| (key, alternatives(value))).collect();
-        for turn in 0..options.iter().map(|(_, values)| values.len()).max().unwrap_or(1) {
-            let mut tried = Table::from_iter([("at".into(), "1s".into())]);
-            for (key, values) in &options {
-                tried.insert((*key).clone(), values[turn % values.len()].clone());
-            }
-            let event = read_event(tried, &members)?;
-            check_event(&event, &members.iter().copied().collect(), self.base.workload.clients())?;
-            require(event.at < self.base.duration, "at", "`at` may be after the end of the run")?;
-        }
+    fn check(&mut self, head: &Table) -> Result<(), Wrong> {
+        must_be(self.weight > 0, "weight", "at least 1")?;
+        self.kind = checked_kinds(&self.kind, &check_choices(&self.applied_to(head))?)?;
         Ok(())
     }
 }
 
-/// Adds the event to the plan, unless the guarantee would no longer cover the plan: a violation
-/// would then mean nothing. Scenarios test what the guarantee excludes.
-pub(super) fn add_if_guaranteed(plan: &mut Plan, event: PlanEvent) {
-    if check_target(&event, plan).is_err() {
-        return;
+/// Checks the kinds, and splits those that list several names into one for each.
+fn checked_kinds(kinds: &[Kind], example: &Plan) -> Result<Vec<Kind>, Wrong> {
+    for (index, kind) in kinds.iter().enumerate() {
+        kind.check(example).map_err(|wrong| wrong.within(&format!("kind.{index}")))?;
     }
-    plan.events.push(event);
-    if outside_guarantee(plan).is_some() || !survives_older_disk(plan) {
-        plan.events.pop();
-    }
+    Ok(kinds.iter().flat_map(Kind::split).collect())
 }
 
-/// Reads an event whose parameters are chosen. A host that it adds gets the next free number.
-fn read_event(mut event: Table, members: &[NodeId]) -> Result<PlanEvent, Wrong> {
-    let is = |key: &str, name: &str| event.get(key).and_then(Value::as_str) == Some(name);
-    if is("request", "add") || is("fault", "replace-host") {
-        let next = members.iter().max().map_or(1, |last| last.0 + 1);
-        event.entry("node").or_insert(i64::try_from(next).unwrap_or(i64::MAX).into());
-    }
-    from_table(event)
-}
-
-fn draw_value(value: &Value, draw: &Stream) -> Value {
-    let chosen = choices(value).map_or(value, |choices| draw.pick(choices));
-    if let Some(span) = duration_range(chosen) {
-        draw_duration(span, draw)
-    } else if let Some((low, high)) = whole_range(chosen) {
-        low.saturating_add_unsigned(draw.below(high.abs_diff(low) + 1)).into()
-    } else {
-        chosen.clone()
-    }
-}
-
-/// The possible values of a parameter. Of a range, only the two ends.
-fn alternatives(value: &Value) -> Vec<Value> {
-    let ends = |value: &Value| {
-        if let Some(Span(low, high)) = duration_range(value) {
-            vec![write_duration(low).into(), write_duration(high).into()]
-        } else if let Some((low, high)) = whole_range(value) {
-            vec![low.into(), high.into()]
-        } else {
-            vec![value.clone()]
-        }
+fn check_names<'a>(
+    wanted: &[String],
+    known: impl Iterator<Item = &'a str>,
+    key: &str,
+) -> Result<(), Wrong> {
+    let known: Vec<&str> = known.sorted().dedup().collect();
+    let Some(index) = wanted.iter().position(|name| !known.contains(&name.as_str())) else {
+        return Ok(());
     };
-    choices(value).unwrap_or(std::slice::from_ref(value)).iter().flat_map(ends).collect()
+    let why = format!("unknown name {:?}; expected one of {}", wanted[index], known.join(", "));
+    Err(Wrong::at(&format!("{key}.{index}"), why))
 }
 
-fn choices(value: &Value) -> Option<&[Value]> {
-    value.as_array().map(Vec::as_slice).filter(|choices| !choices.is_empty())
+impl Kind {
+    fn is_request(&self) -> bool {
+        self.template.0.contains_key("request")
+    }
+
+    fn key_of_name(&self) -> &'static str {
+        if self.is_request() { "request" } else { "fault" }
+    }
+
+    fn name(&self) -> &str {
+        self.template.0.get(self.key_of_name()).and_then(Value::as_str).unwrap_or_default()
+    }
+
+    fn split(&self) -> impl Iterator<Item = Self> {
+        let key = self.key_of_name();
+        choices(&self.template.0[key]).iter().map(move |name| {
+            let mut kind = self.clone();
+            kind.template.0.insert(key.into(), name.clone());
+            kind
+        })
+    }
+
+    fn check(&self, example: &Plan) -> Result<(), Wrong> {
+        must_be(self.weight > 0, "weight", "at least 1")?;
+        for key in ["at", "for"] {
+            let why = format!("the generator chooses `{key}`; remove it");
+            require(!self.template.0.contains_key(key), key, &why)?;
+        }
+        if let Some(after) = &self.after {
+            after.check(example).map_err(|wrong| wrong.within("after"))?;
+        }
+        self.template.check(example).map(drop)
+    }
+
+    fn add_to(&self, plan: &mut Plan, at: Duration, longest: Length, draw: &Stream) {
+        if let Some(after) = &self.after {
+            let lead = whole_ms(draw.between(LEAD_TIME.0, LEAD_TIME.1)).min(at);
+            let mut event = draw_event(after, plan, at - lead, longest, draw);
+            event.lasts = event.lasts.map(|lasts| lasts + lead);
+            add_if_guaranteed(plan, event);
+        }
+        let event = draw_event(&self.template, plan, at, longest, draw);
+        add_if_guaranteed(plan, event);
+    }
 }
 
-fn duration_range(value: &Value) -> Option<Span> {
-    value.as_str()?.parse().ok()
+fn draw_event(
+    template: &EventTemplate,
+    plan: &Plan,
+    at: Duration,
+    longest: Length,
+    draw: &Stream,
+) -> PlanEvent {
+    let has_core = plan.core.is_some_and(|core| at >= core.at);
+    let mut template = template.clone();
+    if has_core && draw.chance(OUTSIDER_SHARE) {
+        let keys = ["target", "from", "to"].into_iter().filter(|it| template.0.contains_key(*it));
+        if let keys @ [_, ..] = &keys.collect::<Vec<_>>()[..] {
+            template.0.insert((*draw.pick(keys)).into(), Target::Outsider.to_string().into());
+        }
+    }
+    let event = template.draw(at, plan, draw);
+    let stays = has_core && !matches!(event.fault, Fault::CrashLoop { .. });
+    if stays || event.fault.is_momentary() {
+        return event;
+    }
+    let timeout = plan.cluster.timing.failover_timeout();
+    let lasts = if longest == Length::Brief || draw.chance(0.3) {
+        // The length that is just tolerated is the most interesting one.
+        log_uniform(INSTANT, timeout * 2, draw).min(timeout)
+    } else {
+        draw.between(timeout, plan.duration.max(timeout))
+    };
+    PlanEvent { lasts: Some(whole_ms(lasts)), ..event }
 }
 
-fn whole_range(value: &Value) -> Option<(i64, i64)> {
-    let (low, high) = split_range(value.as_str()?)?;
-    let range = (low.parse().ok()?, high.parse().ok()?);
-    (range.0 <= range.1).then_some(range)
+/// Any time in the run, or one that closely follows the beginning or the end of an earlier fault.
+fn draw_time(plan: &Plan, draw: &Stream) -> Duration {
+    let last = plan.duration.saturating_sub(REACTION_TIME);
+    let any = whole_ms(draw.between(Duration::ZERO, last * 2 / 3));
+    if plan.events.is_empty() || !draw.chance(FOLLOWING_SHARE) {
+        return any;
+    }
+    let earlier = draw.pick(&plan.events);
+    let end = earlier.lasts.filter(|_| draw.chance(0.25)).unwrap_or_default();
+    let timing = &plan.cluster.timing;
+    let delay = match draw.below(6) {
+        0 => Duration::ZERO,
+        // The members notice some failures at once, and others only after a timeout.
+        1 | 2 => draw.between(Duration::ZERO, REACTION_TIME),
+        3 => timing.failover_timeout() + draw.between(Duration::ZERO, REACTION_TIME * 2),
+        _ => log_uniform(INSTANT, plan.duration / 2, draw),
+    };
+    Some(whole_ms(earlier.at + end + delay)).filter(|at| *at <= last).unwrap_or(any)
 }
 
-fn draw_duration(Span(low, high): Span, draw: &Stream) -> Value {
-    let ms = number(draw, Bounds { least: millis(low), most: millis(high) });
-    write_duration(Duration::from_millis(ms)).into()
+/// Draws a duration such that each factor of two is equally likely. It uses only integers, whose
+/// results are the same on every computer.
+fn log_uniform(least: Duration, most: Duration, draw: &Stream) -> Duration {
+    let doublings = (millis(most) / millis(least)).max(1).ilog2();
+    let upper = most / (1 << draw.below(u64::from(doublings.max(1))));
+    whole_ms(draw.between(upper / 2, upper)).max(least)
 }
 
-fn number(draw: &Stream, bounds: Bounds) -> u64 {
-    bounds.least + draw.below(bounds.most - bounds.least + 1)
+/// The index of one of the items.
+fn pick_weighted<T>(items: &[T], weight: impl Fn(&T) -> u32, draw: &Stream) -> usize {
+    let mut sum = 0;
+    let ends = items.iter().map(|item| {
+        sum += u64::from(weight(item));
+        sum
+    });
+    let ends: Vec<u64> = ends.collect();
+    let drawn = draw.below(sum);
+    ends.partition_point(|end| *end <= drawn)
+}
+
+/// A file has no finer unit.
+fn whole_ms(span: Duration) -> Duration {
+    Duration::from_millis(millis(span))
 }

@@ -5,13 +5,11 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pg_replica_node::runtime::{
-    Addresses, NodeConfig, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RunError,
-};
+use pg_replica_node::runtime::{Addresses, NodeConfig, Observer, RunError};
 use pg_replica_protocol::control::{
     HISTORY_MAX, Member, MemberKind, MemberTags, Release, Settings, SyncConfig,
 };
-use pg_replica_protocol::ids::{NodeId, StoreId, SystemId};
+use pg_replica_protocol::ids::{NodeId, StoreId, SystemId, millis};
 use pg_replica_protocol::postgres::{Process as ServerProcess, ServerRole};
 use pg_replica_protocol::rules::Rules;
 
@@ -23,6 +21,7 @@ use crate::env::guard::SimGuard;
 use crate::env::host::{Host, ProcessKind};
 use crate::env::transport::Exchange;
 use crate::invariants::{Conditions, CoreProgress, Oracle, ServerView, WorldView};
+use crate::limits::Limits;
 use crate::nemesis::operator::Requests;
 use crate::postgres::{FOREIGN_SYSTEM_ID, Registry, Server, ServerConfig};
 use crate::record::facts::{GUARD, Row};
@@ -42,8 +41,10 @@ use super::log_reader::LogReader;
 use super::node::{FullNodes, run_node};
 use super::observer::{Counters, MemberObserver};
 use super::operator::Turns;
+use super::outages::Watch;
 use super::routers::Routers;
 use super::server_facts::WorldFacts;
+use super::service_log::ServiceLog;
 use super::state_tracker::StateTracker;
 use super::verdict::VerdictCheck;
 
@@ -68,6 +69,7 @@ pub struct MemberHost {
 pub(super) struct World {
     pub(super) plan: Plan,
     pub(super) rules: Rules,
+    pub(super) limits: Limits,
     pub(super) streams: Streams,
     pub(super) fabric: Fabric,
     pub(super) exchange: Exchange,
@@ -91,14 +93,16 @@ pub(super) struct World {
     pub(super) requests: Mutex<Requests>,
     pub(super) turns: Mutex<Turns>,
     pub(super) counters: Arc<Mutex<Counters>>,
-    /// The check of rule R1, if it applies to this run.
+    pub(super) service: Mutex<ServiceLog>,
+    pub(super) watch: Arc<Mutex<Watch>>,
+    /// The checks of R1 and R10, once the clients have started.
     pub(super) forecast: Arc<Mutex<Option<ForecastCheck>>>,
     pub(super) verdict: Arc<Mutex<Option<VerdictCheck>>>,
     /// The check of I13, once the core has been chosen.
     pub(super) core: Mutex<Option<CoreProgress>>,
     pub(super) clients: Workload,
     pub(super) routers: Arc<Mutex<Routers>>,
-    pub(super) state_tracker: Arc<Mutex<StateTracker>>,
+    pub(super) state_tracker: Arc<Mutex<Option<StateTracker>>>,
     pub(super) violations: Mutex<Vec<Violation>>,
     /// Notified when the oracle must check all servers at once.
     pub(super) check_now: Arc<tokio::sync::Notify>,
@@ -140,6 +144,7 @@ impl World {
         let world = Arc::new_cyclic(|shared_self| Self {
             plan: plan.clone(),
             rules,
+            limits: Limits::of(plan),
             exchange: Exchange::new(fabric.clone(), rules),
             registry: Registry::new(fabric.clone()),
             full_nodes,
@@ -157,12 +162,14 @@ impl World {
             requests: Mutex::default(),
             turns: Mutex::default(),
             counters: Arc::default(),
+            service: Mutex::default(),
+            watch: Arc::default(),
             forecast: Arc::default(),
             verdict: Arc::default(),
             core: Mutex::default(),
             routers: Arc::default(),
             clients: Workload::new(streams.clone()),
-            state_tracker: Arc::new(Mutex::new(StateTracker::new(options.record))),
+            state_tracker: Arc::new(Mutex::new(options.record.then(StateTracker::default))),
             violations: Mutex::default(),
             check_now: Arc::default(),
             previous: Mutex::default(),
@@ -240,8 +247,11 @@ impl World {
             grants: None,
             removed_members: BTreeSet::new(),
             is_restored: false,
-            raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
-            raft_election_ms: RAFT_ELECTION_MS,
+            raft_heartbeat_ms: millis(self.plan.cluster.raft_heartbeat),
+            raft_election_ms: (
+                millis(self.plan.cluster.raft_election_min),
+                millis(self.plan.cluster.raft_election_max),
+            ),
             raft_snapshot_every: self.plan.cluster.snapshot_every,
             release: if is_updated { Release::NEXT } else { Release::THIS },
             rules: self.rules,
@@ -518,6 +528,8 @@ impl World {
             ServerView {
                 node: server.node(),
                 could_acknowledge: server.could_acknowledge_now(),
+                has_lease: server.admits_writers(),
+                has_waiting_commits: server.has_waiting_commits(),
                 primary_epoch: server.primary_epoch(),
                 synchronous,
                 role: server.role().unwrap_or(ServerRole::Standby),
@@ -543,10 +555,16 @@ impl World {
         let contacts =
             |node: &NodeId| voters.iter().filter(|it| self.is_linked(*node, **it)).count();
         let primary = control.elected.primary.and_then(|node| self.member(node));
+        let is_usable = |node| self.member(node).is_some_and(|it| it.server.has_usable_directory());
         Conditions {
-            is_healthy: control.primary_is_promoted() && self.is_ready(),
+            is_healthy: control.primary_is_promoted()
+                && self.is_ready()
+                && self.data_members().into_iter().all(is_usable),
             has_majority: voters.iter().any(|node| contacts(node) >= majority),
             is_fenced: primary.is_some_and(|it| it.server.is_fenced()),
+            has_request: self.requests_pending()
+                || control.switchover.is_some()
+                || control.upgrade.is_some(),
         }
     }
 
@@ -606,7 +624,7 @@ impl World {
             }
             TraceDetail::All => {
                 let nodes: Vec<NodeId> = lock(&self.members).keys().copied().collect();
-                let table = lock(&self.trace).table(&nodes, None);
+                let table = lock(&self.trace).table(&nodes, *lock(&self.began));
                 table.lines().map(str::to_owned).collect()
             }
         }

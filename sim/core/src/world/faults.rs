@@ -16,7 +16,7 @@ use crate::nemesis::operator::{replace_member, submit_request};
 use crate::nemesis::{DiskFlaws, FaultInjector};
 use crate::postgres::Directory;
 use crate::record::sometimes::RareState;
-use crate::scenario::{Answer, ClusterRequest, PostgresFlaw, Process, Roles, SocketFlaw};
+use crate::scenario::{Answer, ClusterRequest, Fault, PostgresFlaw, Process, Roles, SocketFlaw};
 use crate::streams::lock;
 
 use super::cluster::{MemberHost, World};
@@ -32,6 +32,23 @@ pub(super) struct HostSnapshot {
 }
 
 impl World {
+    /// Tells the checks about a fault that hits these members. The world's own faults have the
+    /// number after that of the plan's last event.
+    pub(super) fn fault_began(&self, event: usize, fault: &Fault, nodes: &[NodeId]) {
+        self.oracle.fault_began(event, fault);
+        lock(&self.core).iter_mut().for_each(CoreProgress::fault_began);
+        let mut service = lock(&self.service);
+        if let Some(check) = &mut *lock(&self.forecast) {
+            check.fault_began(true_now(), fault, nodes, &service);
+        }
+        service.fault_began(true_now(), event, fault);
+    }
+
+    pub(super) fn fault_ended(&self, event: usize) {
+        self.oracle.fault_ended(event);
+        lock(&self.service).fault_ended(true_now(), event);
+    }
+
     /// A lease is measured on its holder's clock, so the oracle has to know.
     fn change_rate(&self, member: &MemberHost, ppm: i64) {
         let clock = member.host.clock();
@@ -247,6 +264,8 @@ impl FaultInjector for World {
         if !(data.is_some() || is_witness) || !is_covered {
             return false;
         }
+        // L5 has to know how much WAL the member had.
+        self.oracle.check_servers(&self.view());
         if whole_host {
             self.power_loss(node);
             member.host.disk().restore(files);
@@ -334,6 +353,8 @@ impl FaultInjector for World {
         if !self.can_spare(node) || !self.can_spare_vote(node) {
             return false;
         }
+        // L5 has to know how much WAL the member had.
+        self.oracle.check_servers(&self.view());
         self.crash(node, Process::Host);
         self.with_member(node, |member| {
             member.server.wipe();
@@ -364,9 +385,7 @@ impl FaultInjector for World {
         let slowest = rates.values().copied().min().unwrap_or_default().min(0);
         drop(rates);
         let bound = i64::try_from(self.plan.cluster.timing.clock_rate_ppm).unwrap_or(i64::MAX);
-        if fastest - slowest > bound {
-            self.oracle.clocks_beyond_rate();
-        }
+        self.oracle.clocks_changed(fastest - slowest > bound);
     }
 
     fn jump_clock(&self, node: NodeId, by_ms: i64) {
@@ -426,16 +445,16 @@ impl FaultInjector for World {
     }
 
     fn struck(&self, event: usize, nodes: &[NodeId], directions: &[(Endpoint, Endpoint)]) {
-        self.oracle.fault_began(event, &self.plan.events[event].fault);
+        self.fault_began(event, &self.plan.events[event].fault, nodes);
         self.record_fault(event, nodes, directions);
     }
 
     fn core_chosen(&self, core: BTreeSet<NodeId>) {
-        *lock(&self.core) = Some(CoreProgress::new(core));
+        *lock(&self.core) = Some(CoreProgress::new(core, self.limits.clone()));
     }
 
     fn over(&self, event: usize) {
-        self.oracle.fault_ended(event);
+        self.fault_ended(event);
         self.record_fault_end(event);
     }
 

@@ -11,12 +11,13 @@ use pg_replica_protocol::ids::NodeId;
 
 use super::CHECK_INTERVAL;
 use super::cluster::World;
+use super::forecast::is_lag_foreseeable;
 use crate::env::clock::{sleep, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::fabric::Port;
 use crate::env::host::ProcessKind;
 use crate::invariants::{
-    CoreData, CoreProgress, PrimaryContact, Progress, WorldView, forecast_limit, why_core_must_wait,
+    Check, CoreData, CoreProgress, PrimaryContact, Progress, WorldView, why_core_must_wait,
 };
 use crate::nemesis::FaultInjector;
 use crate::record::sometimes::RareState;
@@ -35,6 +36,7 @@ impl World {
         if self.plan.core.is_none() {
             return;
         }
+        self.oracle.applies(Check::I13);
         let mut outcome = self.await_streak().await;
         if outcome.is_err()
             && let Some(why) =
@@ -58,7 +60,7 @@ impl World {
         let (control, core) = (self.oracle.newest(), check.core().clone());
         // Only the lag counts here. A primary that has lost its role is not serving any client.
         let has_no_successor = || {
-            let data = CoreData { since_last_commit: Duration::MAX, ..self.core_data(&core) };
+            let data = CoreData { has_recent_commit: false, ..self.core_data(&core) };
             why_core_must_wait(&control, &data).is_some()
         };
         if let Some(what) =
@@ -96,9 +98,10 @@ impl World {
         lock(&self.core).as_ref().map(|check| check.core().clone()).unwrap_or_default()
     }
 
-    /// The members of the core that have a usable data directory, ordered by their WAL.
+    /// The voters of the core that have a usable data directory, ordered by their WAL.
     fn usable(&self, core: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let members = core.iter().filter_map(|node| self.member(*node));
+        let voters = self.oracle.newest().voters();
+        let members = core.intersection(&voters).filter_map(|node| self.member(*node));
         let mut usable: Vec<_> = members.filter(|it| it.server.has_usable_directory()).collect();
         usable.sort_by_key(|member| member.server.position());
         usable.iter().map(|member| member.host.node()).collect()
@@ -128,7 +131,7 @@ impl World {
             primary: primary.map_or(PrimaryContact::Lost, |it| self.contact_with(it)),
             has_closed_ports,
             missing_bytes: needed.ahead_of(best),
-            since_last_commit: true_now().saturating_sub(last_commit.unwrap_or_default()),
+            has_recent_commit: last_commit.is_some_and(|at| true_now() < at + self.limits.pause()),
         }
     }
 
@@ -161,7 +164,7 @@ impl World {
             sleep(CHECK_INTERVAL).await;
         }
         // The operator's failover does not count against the member that it deposes.
-        *lock(&self.core) = Some(CoreProgress::new(core));
+        *lock(&self.core) = Some(CoreProgress::new(core, self.limits.clone()));
         let to = Some(Target::Node(best));
         self.request(ClusterRequest::Failover { to, accept_data_loss: true }, Answer::Any, 1, None);
         self.await_streak().await.map_err(|what| format!("the advice did not help: {what}"))
@@ -169,6 +172,10 @@ impl World {
 
     /// Crashes the primary if every member that responds predicts that writes would continue.
     async fn test_forecast(&self) -> Result<(), String> {
+        let is_hidden = lock(&self.service).active().any(|it| it.fault.is_unforeseeable());
+        if is_hidden || !is_lag_foreseeable(&self.oracle.newest()) {
+            return Ok(());
+        }
         let statuses =
             join_all(self.hosts_in_order().into_iter().map(|it| self.status_of(it))).await;
         let estimate = |status: Status| {
@@ -185,17 +192,19 @@ impl World {
         self.oracle.mark(RareState::ForecastTestedUnderLastingFault);
         self.trace_fault(format_args!("crash of {primary}: status has promised a failover"));
         let fault = Fault::Crash { process: Process::Host, target: Target::Primary };
-        self.oracle.fault_began(self.plan.events.len(), &fault);
+        self.fault_began(self.plan.events.len(), &fault, &[primary]);
         self.crash(primary, Process::Host);
 
         let crashed = true_now();
         // A client may have to wait for its own timeout before it looks for the new primary.
-        let limit = forecast_limit(Duration::from_millis(estimate)) + self.plan.workload.timeout;
+        let limit = self.limits.forecast_under_fault(Duration::from_millis(estimate));
+        let limit = limit + self.plan.workload.timeout;
         loop {
             sleep(CHECK_INTERVAL).await;
             let mut commits = self.last_commits().into_iter();
             let Some((client, _)) = commits.find(|(_, last)| *last <= crashed + IN_FLIGHT) else {
                 self.restart(primary, Process::Host);
+                self.fault_ended(self.plan.events.len());
                 return Ok(());
             };
             if true_now() > crashed + limit {

@@ -6,10 +6,8 @@
 //! 2. The clients start.
 //! 3. The plan's faults are injected. If the plan has a core, the faults outside it stay until the
 //!    core has shown that it makes progress (`lasting`).
-//! 4. All faults are cleared. In quorum-sync mode, a minority of the members crashes at the same
-//!    instant. The crash is delayed slightly if a host has just booted. The crashed members stay
-//!    down until clients can write, which proves that a majority is enough.
-//! 5. All members catch up, and every acknowledged row is looked up on the primary.
+//! 4. All faults are cleared, and the cluster has to recover (`recovery`).
+//! 5. Every acknowledged row is looked up on the primary, and the histories are checked.
 //!
 //! Nothing here makes decisions for pg_replica, and pg_replica does not know that it is simulated.
 
@@ -27,9 +25,12 @@ mod logged_errors;
 mod node;
 mod observer;
 mod operator;
+mod outages;
 mod rare_states;
+mod recovery;
 mod routers;
 mod server_facts;
+mod service_log;
 mod state_tracker;
 mod verdict;
 
@@ -41,15 +42,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select;
-use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::clock::{sleep, sleep_until_true, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::fabric::LeakCheck;
 use crate::env::{engine, rt};
-use crate::invariants::Healed;
-use crate::nemesis::{self, FaultInjector};
+use crate::invariants::{Check, WorldView};
+use crate::nemesis;
 use crate::postgres::FOREIGN_ROW;
 use crate::record::facts::Row;
 use crate::record::plan_time::PlanTime;
@@ -58,7 +58,7 @@ use crate::record::trace::LineKind;
 use crate::report::{
     CLUSTER_NOT_READY, Measured, RunOptions, RunReport, Violation, WorldKind, panic_message,
 };
-use crate::scenario::{Answer, ClusterRequest, Fault, Plan, PlanEvent, Process, Target};
+use crate::scenario::Plan;
 use crate::streams::lock;
 use crate::workload::{
     ClientPlan, Consistency, Ended, History, Workload, check_final_rows, find_anomalies,
@@ -73,22 +73,6 @@ use verdict::VerdictCheck;
 
 /// Limit for the bootstrap, until all standbys stream.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(60);
-/// Limit for the recovery after all faults have healed. A member that needs a new base backup finds
-/// out only after its other attempts have failed.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
-/// Limit until clients can write while only a majority runs.
-const MAJORITY_LIMIT: Duration = Duration::from_secs(30);
-/// A host that has booted waits for all voters, up to `election_wait_ms`. It gets this long to hear
-/// them before one of them crashes; `scenarios/older/` has the hosts that stay away.
-const TIME_TO_ASK: Duration = Duration::from_millis(600);
-/// How long the cluster keeps running after it has recovered, before the rows are counted.
-const TIME_AFTER_RECOVERY: Duration = Duration::from_secs(2);
-/// Limit for the events that the primary has yet to write to the event log.
-const EVENT_LOG_LIMIT: Duration = Duration::from_secs(10);
-/// Limit for switchovers and other requests after the faults have healed.
-const REQUESTS_LIMIT: Duration = Duration::from_secs(60);
-/// So long after the faults, the operator follows an election's advice to remove `no_failover`.
-const OPERATOR_PATIENCE: Duration = Duration::from_secs(10);
 /// The interval between two checks of all servers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -180,17 +164,10 @@ async fn run_phases(world: &Arc<World>, canary: bool) -> Measured {
         world.report_violation("I9", CLUSTER_NOT_READY.to_owned());
     }
     world.counters_begin();
-    if up && world.rules.are_all_kept() {
-        // A mutant has to be noticed by the check that its file names.
-        *lock(&world.forecast) = ForecastCheck::of(&world.plan, began);
-    }
-    let has_verdict_mutant =
-        !world.rules.judge_writes_by_evidence() || !world.rules.ignore_stream_from_standby();
-    if up && (world.rules.are_all_kept() || has_verdict_mutant) {
-        *lock(&world.verdict) = Some(VerdictCheck::new(world.rules));
-    }
     let clients = world.clients.clone();
     if up {
+        *lock(&world.forecast) = Some(ForecastCheck::new(&world.plan, began));
+        *lock(&world.verdict) = Some(VerdictCheck::new(world.rules, &world.limits));
         start_clients(world, &clients);
         if world.has_http() {
             drop(engine::spawn(world.clone().run_load_balancer()));
@@ -200,7 +177,8 @@ async fn run_phases(world: &Arc<World>, canary: bool) -> Measured {
             world.outlast_faults().await;
         };
         nemesis::run_until(&world.plan, began, &**world, end).await;
-        recover(world, &clients, &mut measured).await;
+        measured.healed = true_now().saturating_sub(began);
+        world.recover().await;
     }
     clients.stop();
     watcher.abort();
@@ -228,108 +206,6 @@ fn start_clients(world: &Arc<World>, clients: &Workload) {
     world.start_routers();
 }
 
-/// How long a run waits after the recovery for a single copy to end. A standby that was flapping
-/// has to stream for 30 s first.
-const SINGLE_COPY_LIMIT: Duration = Duration::from_secs(35);
-
-/// Waits for the recovery: first with a majority of the members, then with all of them.
-async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured) {
-    if world.oracle.violations_total() > 0 {
-        return;
-    }
-    let faults_over = true_now();
-    measured.healed = faults_over.saturating_sub(*lock(&world.began));
-    world.oracle.faults_over();
-    if world.plan.cluster.mode == Mode::QuorumSync && world.can_test_majority() {
-        if lock(&world.last_boot).is_some() {
-            sleep(TIME_TO_ASK).await;
-        }
-        let cut_off = world.crash_minority();
-        let from = true_now();
-        let wrote = can_write_again(world, clients, from).await;
-        world.restart_hosts(&cut_off);
-        if !wrote {
-            let what = format!(
-                "clients could not write within {} s after the crash of {}, although a majority \
-                 was running",
-                (MAJORITY_LIMIT * world.plan.cluster.size).as_secs(),
-                list(&cut_off)
-            );
-            world.report_violation("I9", what);
-        }
-    }
-    // The operator's requests may still change the members.
-    wait_for_requests(world).await;
-    if world.oracle.newest().settings.paused {
-        // The request to pause was carried out after the request to resume.
-        world.request(ClusterRequest::Resume, Answer::Any, 1, None);
-        wait_for_requests(world).await;
-    }
-    let healed = true_now();
-    let servers: BTreeSet<NodeId> = world.data_members();
-    let within = RECOVERY_LIMIT * world.plan.cluster.size;
-    world.oracle.healed(Healed { at: healed, within, servers });
-    let limit = healed + within + CHECK_INTERVAL * 2;
-    while world.oracle.recovered_at().is_none() && true_now() < limit {
-        sleep(CHECK_INTERVAL).await;
-        if true_now() > healed + OPERATOR_PATIENCE * world.plan.cluster.size {
-            world.remove_no_failover_tag();
-        }
-    }
-    let limit = true_now() + SINGLE_COPY_LIMIT;
-    while world.oracle.newest().sync.single_copy().is_some() && true_now() < limit {
-        sleep(CHECK_INTERVAL).await;
-    }
-    // Give the clients time for a write, so that `writable_after` can be judged.
-    let patience = world.plan.expect.writable_after.unwrap_or_default();
-    while true_now() < faults_over + patience
-        && !clients.acknowledged_since(faults_over)
-        && world.oracle.violations_total() == 0
-    {
-        sleep(CHECK_INTERVAL).await;
-    }
-    sleep(TIME_AFTER_RECOVERY).await;
-    wait_for_event_log(world).await;
-}
-
-/// I11: the primary writes the history in the background.
-async fn wait_for_event_log(world: &Arc<World>) {
-    let limit = true_now() + EVENT_LOG_LIMIT * world.plan.cluster.size;
-    let is_complete = || {
-        let rows = world.primary().and_then(|node| world.rows_of(node));
-        rows.is_some_and(|rows| world.oracle.event_log_is_complete(&rows))
-    };
-    while world.oracle.recovered_at().is_some() && !is_complete() && true_now() < limit {
-        sleep(CHECK_INTERVAL).await;
-    }
-}
-
-async fn wait_for_requests(world: &Arc<World>) {
-    for _ in 0..2 {
-        let limit = true_now() + REQUESTS_LIMIT;
-        while world.requests_pending() && true_now() < limit {
-            sleep(CHECK_INTERVAL).await;
-        }
-        // A request that is refused again and again still gets its last answer.
-        lock(&world.requests).ending = true;
-    }
-}
-
-async fn can_write_again(world: &Arc<World>, clients: &Workload, from: Duration) -> bool {
-    let settled = from + Duration::from_secs(1);
-    let limit = from + MAJORITY_LIMIT * world.plan.cluster.size;
-    while true_now() < limit {
-        sleep(CHECK_INTERVAL).await;
-        if clients.acknowledged_since(settled) {
-            return true;
-        }
-        if world.oracle.violations_total() > 0 {
-            return false;
-        }
-    }
-    false
-}
-
 /// Checks all servers at regular intervals, and in between when a server has changed or a lease has
 /// just ended.
 async fn watch(world: Arc<World>) {
@@ -353,18 +229,14 @@ async fn watch(world: Arc<World>) {
         world.track_states(&view);
         world.note_rare_states(&view);
         world.oracle.tick(&view);
-        world.oracle.conditions(world.conditions());
+        let conditions = world.conditions();
+        world.oracle.conditions(conditions);
+        let is_writable = view.servers.iter().any(|server| server.could_acknowledge);
+        let is_healthy = conditions.is_healthy && !conditions.has_request;
+        lock(&world.service).tick(true_now(), is_writable, is_healthy);
+        world.note_watcher(&view);
         world.check_failovers(&view);
-        if let Some(check) = &mut *lock(&world.forecast)
-            && let Some(what) = check.check_servers(true_now(), &view)
-        {
-            world.report_violation("R1", what);
-        }
-        if let Some(check) = &mut *lock(&world.verdict)
-            && let Some(what) = check.check_servers(true_now(), &view, &world.clients)
-        {
-            world.report_violation("R10", what);
-        }
+        world.check_status(&view);
     }
 }
 
@@ -390,10 +262,18 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
     }
     let summary = world.oracle.summary();
     let before = (!world.plan.cluster.existing.is_empty()).then_some(FOREIGN_ROW);
-    let mut consistency = Consistency::of(&world.plan);
-    if consistency == Consistency::Linearizable && summary.given_up_rows > 0 {
+    let has_lost_rows = summary.lost_rows + summary.given_up_rows > 0;
+    let consistency = match Consistency::of(&world.plan) {
         // The simulated operator has followed the advice of `status`, and accepted the loss.
-        consistency = Consistency::OneHistoryAtATime;
+        Consistency::Linearizable if summary.given_up_rows > 0 => Consistency::OneHistoryAtATime,
+        // Only a loss can break the order, so a loss that was merely possible is no excuse.
+        Consistency::OneHistoryAtATime if !has_lost_rows => Consistency::Linearizable,
+        consistency @ (Consistency::Linearizable
+        | Consistency::OneHistoryAtATime
+        | Consistency::NoInventedRows) => consistency,
+    };
+    if consistency == Consistency::Linearizable && summary.first_acknowledgments.len() > 1 {
+        world.oracle.applies(Check::Client);
     }
     let of_clients: Option<Vec<Row>> =
         rows.map(|rows| rows.into_iter().filter(Row::is_direct).collect());
@@ -409,6 +289,9 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
         world.report_violation_at(untrue.at, "client", untrue.what);
     }
     measured.last_primary = last;
+    if last.is_some() {
+        world.check_outages();
+    }
     if let Some(primary) = last.filter(|_| world.has_http()) {
         world.check_load_balancer(primary);
     }
@@ -441,7 +324,6 @@ fn report(world: &World, measured: &Measured, logged: Vec<Violation>) -> RunRepo
     let violations = measured.judge(plan, found);
     let trace_hash = lock(&world.trace).hash();
     let requests = lock(&world.requests).lines.clone();
-    let states = lock(&world.state_tracker).states();
     RunReport {
         seed: plan.seed,
         plan_hash: plan.hash(),
@@ -449,6 +331,7 @@ fn report(world: &World, measured: &Measured, logged: Vec<Violation>) -> RunRepo
         virtual_time: began + measured.ended,
         violations,
         sometimes: measured.sometimes.iter().map(|state| state.name()).collect(),
+        applied: findings.applied,
         outages: measured.outages(plan),
         acknowledged: measured.acknowledged,
         overlap: measured.overlap,
@@ -462,7 +345,7 @@ fn report(world: &World, measured: &Measured, logged: Vec<Violation>) -> RunRepo
         requests,
         trace: world.trace_lines(),
         important: lock(&world.event_log).events(began),
-        states,
+        cpu_time: Duration::ZERO,
         messages: world.exchange.take_messages(),
         recording: world.recording(began + measured.ended),
     }
@@ -501,66 +384,22 @@ impl World {
         lock(&self.event_log).push(None, text);
     }
 
-    /// Crashes as many members as a majority can do without, and returns them.
-    fn crash_minority(&self) -> Vec<NodeId> {
-        let mut members: Vec<NodeId> = self.data_members().into_iter().collect();
-        members.retain(|node| !self.plan.cluster.no_vote.contains(node));
-        let most = members.len().saturating_sub(1) / 2;
-        // A member during a rewind or base backup has no usable data, so it cannot belong to the
-        // majority.
-        let all: Vec<_> = members.iter().filter_map(|node| self.member(*node)).collect();
-        // After a boot the election may wait `election_wait_ms`, and a base backup can begin only
-        // then. scenarios/older/base-backup-after-election-wait.toml has the time that both take
-        // together.
-        let has_booted = lock(&self.last_boot).is_some();
-        let usable = |node: &NodeId| {
-            let Some(member) = self.member(*node) else { return false };
-            let needs_base_backup =
-                all.iter().any(|it| it.server.is_missing_wal_for(&member.server));
-            member.server.has_usable_directory() && !(has_booted && needs_base_backup)
-        };
-        let (mut left, mut cut_off): (Vec<_>, Vec<_>) = members.into_iter().partition(usable);
-        if cut_off.len() > most {
-            return Vec::new();
+    /// R1 and R10.
+    fn check_status(&self, view: &WorldView) {
+        let now = true_now();
+        let kept = lock(&self.forecast).as_mut().and_then(|check| check.check_servers(now, view));
+        if let Some(kept) = kept {
+            self.oracle.applies(Check::R1);
+            kept.unwrap_or_else(|what| self.report_violation("R1", what));
         }
-        // Without the holder of a single copy, the cluster has to wait (I3).
-        left.retain(|node| !self.holds_single_copy(*node));
-        while cut_off.len() < most {
-            let index = self.draw(self.plan.events.len(), left.len());
-            cut_off.push(left.remove(index));
+        let Some(check) = &mut *lock(&self.verdict) else { return };
+        if let Some(what) = check.check_servers(now, view, &self.clients) {
+            self.report_violation("R10", what);
         }
-        self.trace_fault(format_args!("crash of {}: a majority must be enough", list(&cut_off)));
-        let fault = Fault::Crash { process: Process::Host, target: Target::Minority };
-        self.oracle.fault_began(self.plan.events.len(), &fault);
-        for node in &cut_off {
-            self.crash(*node, Process::Host);
-        }
-        cut_off
-    }
-
-    fn restart_hosts(&self, nodes: &[NodeId]) {
-        self.trace_fault(format_args!("restart of {}", list(nodes)));
-        for node in nodes {
-            self.restart(*node, Process::Host);
+        if check.must_show_outage(now) {
+            self.oracle.applies(Check::R10);
         }
     }
-
-    fn can_test_majority(&self) -> bool {
-        let requests = |event: &PlanEvent| {
-            matches!(
-                event.fault,
-                Fault::Request { .. } | Fault::ReplaceHost { .. } | Fault::Older { .. }
-            )
-        };
-        // A further failover would change the numbers that such a plan expects.
-        let counts = self.plan.expect.primary.is_some() || self.plan.expect.failovers.is_some();
-        let events = &self.plan.events;
-        !counts && !self.oracle.newest().settings.paused && !events.iter().any(requests)
-    }
-}
-
-fn list(nodes: &[NodeId]) -> String {
-    nodes.iter().map(ToString::to_string).collect::<Vec<String>>().join(", ")
 }
 
 /// The network endpoint of a member's host.
@@ -571,6 +410,7 @@ fn place(node: NodeId) -> Endpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runs::world_of;
     use crate::scenario::read_file;
 
     /// A sweep makes thousands of runs in one process, so a run must not leak memory.
@@ -578,8 +418,9 @@ mod tests {
     fn a_finished_run_leaks_no_memory() {
         let profile = concat!(env!("CARGO_MANIFEST_DIR"), "/../../chaos/profiles/everything.toml");
         let profile = read_file(profile).expect("a good profile");
-        for seed in 51..=53 {
-            let plan = profile.plan(seed);
+        let plans = (1..).map(|seed| profile.plan(seed));
+        for plan in plans.filter(|plan| world_of(plan) == WorldKind::Messages).take(5) {
+            let seed = plan.seed;
             let thread = std::thread::Builder::new().stack_size(16 << 20);
             let run =
                 thread.spawn(move || run_and_check_leaks(None, &plan, &RunOptions::default()));

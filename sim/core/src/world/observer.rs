@@ -14,7 +14,8 @@ use pg_replica_protocol::postgres::{Outcome, Process};
 use pg_replica_protocol::rules::Rules;
 
 use crate::env::clock::{HostClock, true_now};
-use crate::invariants::Oracle;
+use crate::env::host::{Host, ProcessKind};
+use crate::invariants::{Check, DetachedReport, Oracle};
 use crate::postgres::Server;
 use crate::record::sometimes::RareState;
 use crate::record::trace::{LineKind, Trace};
@@ -24,10 +25,10 @@ use super::cluster::{MemberHost, World};
 use super::event_log::EventLog;
 use super::forecast::ForecastCheck;
 use super::log_reader::LogReader;
+use super::outages::Watch;
 use super::routers::Routers;
 use super::state_tracker::StateTracker;
 use super::verdict::VerdictCheck;
-use crate::env::host::Host;
 
 /// Numbers that a plan's expectations compare.
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,12 +50,13 @@ pub(super) struct MemberObserver {
     counters: Arc<Mutex<Counters>>,
     forecast: Arc<Mutex<Option<ForecastCheck>>>,
     verdict: Arc<Mutex<Option<VerdictCheck>>>,
+    watch: Arc<Mutex<Watch>>,
     routers: Arc<Mutex<Routers>>,
     server: Server,
     host: Host,
     log: LogReader,
     rules: Rules,
-    state_tracker: Arc<Mutex<StateTracker>>,
+    state_tracker: Arc<Mutex<Option<StateTracker>>>,
     memory: Mutex<Memory>,
 }
 
@@ -115,6 +117,7 @@ impl MemberObserver {
             counters: world.counters.clone(),
             forecast: world.forecast.clone(),
             verdict: world.verdict.clone(),
+            watch: world.watch.clone(),
             routers: world.routers.clone(),
             server: member.server.clone(),
             host: member.host.clone(),
@@ -141,8 +144,13 @@ impl MemberObserver {
                     memory.observed = Some(true_now());
                 }
             }
-            Event::Started { armed: Some(_) } if self.server.process() == Process::Up => {
-                self.oracle.mark(RareState::NodeRestartedWhilePostgresRan);
+            Event::Started { armed } => {
+                if self.host.generation(ProcessKind::Node) > 1 {
+                    self.oracle.applies(Check::I8);
+                }
+                if armed.is_some() && self.server.process() == Process::Up {
+                    self.oracle.mark(RareState::NodeRestartedWhilePostgresRan);
+                }
             }
             Event::HeartbeatAnswered { to, sent, answer: Some(answer) } => {
                 if let Some(promise) = &answer.promise
@@ -176,8 +184,7 @@ impl MemberObserver {
                     self.oracle.mark(RareState::FormerPrimaryRewound);
                 }
             }
-            Event::Started { .. }
-            | Event::Wake
+            Event::Wake
             | Event::LeadershipReady { .. }
             | Event::Observed { .. }
             | Event::Checked { .. }
@@ -254,6 +261,16 @@ impl MemberObserver {
     }
 
     fn note_action(&self, action: &Action) {
+        if let Action::SendHeartbeat { report, .. } = action
+            && report.detached.is_some()
+        {
+            self.oracle.detached(DetachedReport {
+                node: self.node,
+                reported: report.position,
+                position: self.server.position(),
+                may_extend_wal: self.server.may_extend_wal(),
+            });
+        }
         match action {
             // I5: the lease counts from the host's clock when the request is sent.
             Action::SendHeartbeat { to, sent, ask: Ask::Renewal(_), report, promise } => {
@@ -392,7 +409,10 @@ impl Observer for MemberObserver {
         if let Some(check) = &mut *lock(&self.verdict) {
             check.stepped(at, now, event, core);
         }
-        lock(&self.state_tracker).stepped(core, now, &self.oracle);
+        lock(&self.watch).stepped(at, now, event, core);
+        if let Some(tracker) = &mut *lock(&self.state_tracker) {
+            tracker.stepped(core, now, &self.oracle);
+        }
     }
 
     fn applied(&self, index: u64, command: &Command, applied: &Applied) {

@@ -50,7 +50,6 @@ enum Delivery {
 
 impl RequestChannel for World {
     const REQUEST_LIMIT: Duration = Duration::from_secs(90);
-    const REPEATS_ADD: bool = false;
 
     fn requests(&self) -> &Mutex<Requests> {
         &self.requests

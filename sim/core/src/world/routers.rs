@@ -21,7 +21,7 @@ use crate::env::endpoint::Endpoint;
 use crate::env::engine;
 use crate::env::fabric::Port;
 use crate::env::host::ProcessKind;
-use crate::invariants::{Intervention, Told, untrue_answer};
+use crate::invariants::{Check, Intervention, Told, untrue_answer};
 use crate::postgres::{RoutedBackend, within};
 use crate::record::facts::Row;
 use crate::record::trace::LineKind;
@@ -191,6 +191,7 @@ impl Router {
             } else if let Some((server, greeting, route)) = self.log_in().await {
                 session.follow(used, &route);
                 if session.need() != Need::End {
+                    self.world.oracle.applies(Check::I12);
                     session.move_to(greeting);
                     (*backend, *used) = (Some(server), route);
                 }

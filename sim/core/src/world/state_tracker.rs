@@ -1,5 +1,5 @@
-//! Tracks each member's state for use in coverage and recordings. The tracker draws no random
-//! numbers and never waits, so it cannot influence a run.
+//! Tracks each member's state, if the run is recorded. The tracker draws no random numbers and
+//! never waits, so it cannot influence a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,6 @@ use crate::env::endpoint::Endpoint;
 use crate::env::host::{Host, ProcessKind};
 use crate::invariants::{Oracle, WorldView};
 use crate::postgres::Server;
-use crate::record::coverage::Coverage;
 use crate::record::member_state::{LeasePhase, MemberState, RunState};
 use crate::record::recording::{FaultEffect, Recording};
 use crate::streams::lock;
@@ -24,15 +23,10 @@ use super::cluster::{MemberHost, World};
 pub(super) struct StateTracker {
     members: BTreeMap<NodeId, MemberState>,
     leases: BTreeMap<NodeId, Lease>,
-    coverage: Coverage,
-    recording: Option<Box<Recording>>,
+    recording: Box<Recording>,
 }
 
 impl StateTracker {
-    pub(super) fn new(record: bool) -> Self {
-        Self { recording: record.then(Box::default), ..Self::default() }
-    }
-
     /// Updates the state of a member whose node has processed an event.
     pub(super) fn stepped(&mut self, core: &Core, now: Moment, oracle: &Oracle) {
         let lease = core.lease();
@@ -49,74 +43,62 @@ impl StateTracker {
             epoch: core.control().elected.epoch,
             term: core.raft().term,
             lease: phase(lease, now),
-            has_lease: self.recording.is_some() && is_leased(oracle, core.me()),
+            has_lease: is_leased(oracle, core.me()),
             ..before
         };
         self.note(core.me(), state);
     }
 
     /// Updates the state of a member from what the world knows about its host and its server.
-    fn looked(&mut self, host: &Host, server: &Server, can_acknowledge: bool, oracle: &Oracle) {
+    fn looked(&mut self, host: &Host, server: &Server, view: &WorldView, oracle: &Oracle) {
         let node = host.node();
+        let shown = view.servers.iter().find(|shown| shown.node == node);
         let before = self.members.get(&node).copied().unwrap_or_default();
         let has_node = host.is_running(ProcessKind::Node);
-        let mut state = MemberState {
+        let processes = [ProcessKind::Node, ProcessKind::Guard].map(|it| run_state(host, it));
+        let state = MemberState {
+            host: match (host.is_frozen(), processes) {
+                (true, _) => RunState::Frozen,
+                (false, [RunState::Stopped, RunState::Stopped]) => RunState::Stopped,
+                (false, _) => RunState::Running,
+            },
+            node: processes[0],
+            guard: processes[1],
             role: before.role.filter(|_| has_node),
             leads_raft: before.leads_raft && has_node,
             lease: phase(self.leases.get(&node).copied(), host.clock().now()),
-            server: server.phase(can_acknowledge),
+            has_lease: is_leased(oracle, node),
+            server: server.phase(shown.is_some_and(|shown| shown.could_acknowledge)),
             ..before
         };
-        if let Some(recording) = &mut self.recording {
-            state.node = run_state(host, ProcessKind::Node);
-            state.guard = run_state(host, ProcessKind::Guard);
-            state.host = match (host.is_frozen(), state.node, state.guard) {
-                (true, _, _) => RunState::Frozen,
-                (false, RunState::Stopped, RunState::Stopped) => RunState::Stopped,
-                (false, _, _) => RunState::Running,
-            };
-            state.has_lease = is_leased(oracle, node);
-            if let Some(end) = server.position() {
-                recording.note_position(true_now(), node, end.timeline, end.flush_lsn);
-            }
+        if let Some(end) = server.position() {
+            self.recording.note_position(true_now(), node, end.timeline, end.flush_lsn);
         }
         self.note(node, state);
     }
 
     fn note(&mut self, node: NodeId, state: MemberState) {
-        if self.members.insert(node, state) == Some(state) {
-            return;
+        if self.members.insert(node, state) != Some(state) {
+            self.recording.note(true_now(), node, state);
         }
-        self.coverage.note(node, state);
-        if let Some(recording) = &mut self.recording {
-            recording.note(true_now(), node, state);
-        }
-    }
-
-    /// The numbers of the cluster states that were reached.
-    pub(super) fn states(&self) -> std::collections::BTreeSet<u64> {
-        self.coverage.states().clone()
     }
 }
 
 impl World {
     /// Updates the states of all members.
     pub(super) fn track_states(&self, view: &WorldView) {
+        let Some(state_tracker) = &mut *lock(&self.state_tracker) else { return };
         let own =
             |member: &MemberHost| (member.host.clone(), member.server.clone(), member.destroyed);
         let members: Vec<_> = lock(&self.members).values().map(own).collect();
-        let mut state_tracker = lock(&self.state_tracker);
         for (host, server, destroyed) in members {
             let node = host.node();
             if destroyed {
                 state_tracker.leases.remove(&node);
                 state_tracker.note(node, MemberState::default());
-                state_tracker.coverage.forget(node);
                 continue;
             }
-            let shown = view.servers.iter().find(|shown| shown.node == node);
-            let can_acknowledge = shown.is_some_and(|shown| shown.could_acknowledge);
-            state_tracker.looked(&host, &server, can_acknowledge, &self.oracle);
+            state_tracker.looked(&host, &server, view, &self.oracle);
         }
     }
 
@@ -127,7 +109,7 @@ impl World {
         nodes: &[NodeId],
         directions: &[(Endpoint, Endpoint)],
     ) {
-        if let Some(recording) = &mut lock(&self.state_tracker).recording {
+        if let Some(StateTracker { recording, .. }) = &mut *lock(&self.state_tracker) {
             let (nodes, directions) = (nodes.to_vec(), directions.to_vec());
             recording.fault_effects.push(FaultEffect {
                 event,
@@ -141,14 +123,14 @@ impl World {
 
     /// Notes that an event of the plan has ended.
     pub(super) fn record_fault_end(&self, event: usize) {
-        if let Some(recording) = &mut lock(&self.state_tracker).recording {
+        if let Some(StateTracker { recording, .. }) = &mut *lock(&self.state_tracker) {
             recording.note_healed(true_now(), event);
         }
     }
 
     /// The recording, if the options ask for one.
     pub(super) fn recording(&self, ended: Duration) -> Option<Box<Recording>> {
-        let mut recording = lock(&self.state_tracker).recording.take()?;
+        let mut recording = lock(&self.state_tracker).take()?.recording;
         recording.began = *lock(&self.began);
         recording.ended = ended;
         recording.operations = self.clients.history(|history| history.operations().to_vec());

@@ -5,7 +5,8 @@
 //! **Check.** Once a second, the health checks run on the Raft leader's reports, because
 //! `pg_replica status` prefers that view. If no leader has a majority, the checks run on each
 //! member's stale view. Any mismatch between the verdict and the servers' actual state must last
-//! less than 10 s. R1 (`forecast`) checks that a failover really succeeds when the verdict was OK.
+//! less than [`Limits::verdict`]. R1 (`forecast`) checks that a failover really succeeds when the
+//! verdict was OK.
 //!
 //! **Assumptions.** UNKNOWN is acceptable as long as a server is running as primary. `chaos
 //! explore` checks R10 on real servers, where it also runs the suggested commands.
@@ -21,9 +22,9 @@ use pg_replica_protocol::ids::{Moment, NodeId};
 use pg_replica_protocol::rules::Rules;
 
 use crate::invariants::WorldView;
+use crate::limits::Limits;
 use crate::workload::Workload;
 
-const LIMIT: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A member whose last assessment is older has stopped or is frozen.
 const VALID_FOR: Duration = Duration::from_millis(1_500);
@@ -55,6 +56,11 @@ struct Assessment {
 #[derive(Debug)]
 pub(super) struct VerdictCheck {
     rules: Rules,
+    limit: Duration,
+    /// When a server could last have acknowledged a commit.
+    writable_at: Option<Duration>,
+    /// When that was last impossible. A verdict from such a moment is no false alarm.
+    blocked_at: Duration,
     started_at: BTreeMap<NodeId, Duration>,
     assessments: BTreeMap<NodeId, Assessment>,
     /// The current contradiction, and when it began.
@@ -62,9 +68,12 @@ pub(super) struct VerdictCheck {
 }
 
 impl VerdictCheck {
-    pub(super) fn new(rules: Rules) -> Self {
+    pub(super) fn new(rules: Rules, limits: &Limits) -> Self {
         Self {
             rules,
+            limit: limits.verdict(),
+            writable_at: None,
+            blocked_at: Duration::ZERO,
             started_at: BTreeMap::new(),
             assessments: BTreeMap::new(),
             contradiction: None,
@@ -110,6 +119,11 @@ impl VerdictCheck {
         );
     }
 
+    /// Whether writes have stopped for so long that the verdict has to say so.
+    pub(super) fn must_show_outage(&self, at: Duration) -> bool {
+        self.writable_at.is_some_and(|writable| at >= writable + self.limit)
+    }
+
     /// The violation, if a contradiction has lasted too long.
     pub(super) fn check_servers(
         &mut self,
@@ -117,20 +131,28 @@ impl VerdictCheck {
         world: &WorldView,
         clients: &Workload,
     ) -> Option<String> {
+        if world.servers.iter().any(|server| server.could_acknowledge) {
+            self.writable_at = Some(at);
+        } else {
+            self.blocked_at = at;
+        }
         let before = self.contradiction.take();
         let valid = self.assessments.values().filter(|it| at <= it.at + VALID_FOR);
         let best = valid.max_by_key(|it| (it.has_majority, it.health.verdict != Verdict::NoWrites));
         let health = &best?.health;
-        let clients_commit = || clients.acknowledged_since(at.saturating_sub(INTERVAL));
+        let clients_commit = || {
+            let since = at.saturating_sub(INTERVAL);
+            self.blocked_at < since && clients.acknowledged_since(since)
+        };
         let found = contradiction(health, world, clients_commit)?;
         let since = before.filter(|(known, _)| *known == found).map_or(at, |(_, since)| since);
-        if at < since + LIMIT {
+        if at < since + self.limit {
             self.contradiction = Some((found, since));
             return None;
         }
         let cause = health.most_urgent().map(|check| format!(", because {check}"));
         let verdict = format!("{}{}", health.verdict, cause.unwrap_or_default());
-        Some(format!("the verdict was {verdict}, although for {} s {found}", LIMIT.as_secs()))
+        Some(format!("the verdict was {verdict}, although for {} s {found}", self.limit.as_secs()))
     }
 }
 

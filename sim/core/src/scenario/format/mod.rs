@@ -22,7 +22,7 @@ pub use duration::{parse_duration, write_duration};
 pub use error::BadInput;
 pub(super) use error::Wrong;
 pub(super) use reader::from_table;
-pub(super) use writer::to_table;
+pub(super) use writer::{to_table, without_needless_keys};
 
 /// The name of a field that has no key.
 const INLINE: &str = "*";

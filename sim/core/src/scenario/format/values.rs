@@ -11,6 +11,7 @@ use strum::VariantNames;
 use toml::Value;
 
 use crate::record::sometimes::RareState;
+use crate::scenario::plan::ZonePair;
 use crate::scenario::{Bounds, EndPrimary, Overlap, PostgresFlaw, Side, SocketFlaw, Target};
 
 use super::{parse_duration, write_duration};
@@ -67,6 +68,7 @@ macro_rules! texts {
 }
 
 texts!(Target, Side, PostgresFlaw, SocketFlaw, Overlap, EndPrimary, Bounds, RareState, Span);
+texts!(ZonePair);
 
 /// A span of time, such as `"20s..40s"`.
 #[derive(Clone, Copy, Debug, derive_more::Display)]

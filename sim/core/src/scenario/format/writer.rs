@@ -21,6 +21,41 @@ pub(in crate::scenario) fn to_table(value: &impl Serialize) -> Table {
     flat_table(nested)
 }
 
+/// Removes every key without which the file still `is_same`, except for the `kept` ones.
+pub(in crate::scenario) fn without_needless_keys(
+    mut file: Table,
+    kept: &[&str],
+    is_same: impl Fn(&Table) -> bool,
+) -> Table {
+    let mut places = Vec::new();
+    for (key, value) in file.iter().filter(|(key, _)| !kept.contains(&key.as_str())) {
+        for (index, table) in tables_in(&mut value.clone()).into_iter().enumerate() {
+            places.extend(table.keys().map(|inner| (key.clone(), Some((index, inner.clone())))));
+        }
+        places.push((key.clone(), None));
+    }
+    for (key, inner) in places {
+        let mut shorter = file.clone();
+        match inner {
+            Some((index, inner)) => tables_in(&mut shorter[&key])[index].remove(&inner),
+            None => shorter.remove(&key),
+        };
+        if is_same(&shorter) {
+            file = shorter;
+        }
+    }
+    file
+}
+
+/// A table itself, or the tables in a list.
+fn tables_in(value: &mut Value) -> Vec<&mut Table> {
+    match value {
+        Value::Table(table) => vec![table],
+        Value::Array(list) => list.iter_mut().filter_map(Value::as_table_mut).collect(),
+        _ => Vec::new(),
+    }
+}
+
 fn flat_table(nested: Table) -> Table {
     let mut flat = Table::new();
     for (key, value) in nested {
