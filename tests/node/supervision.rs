@@ -102,7 +102,14 @@ fn a_lock_queue_on_pg_class_neither_gets_the_primary_killed_nor_blocks_a_switcho
 
     assert!(waiter.is_running(), "{}", waiter.output());
     assert_eq!(cluster.wait_for(Condition::Streaming).epoch, epoch);
+    // The lock must not prevent the drain, which lets this transaction finish.
+    let statements = ["-c", "begin", "-c", "select pg_sleep(1)", "-c", "commit"];
+    let mut psql = cluster.tool("psql", &["-X", &cluster.app_url()]);
+    let mut transaction = cluster.background("transaction", psql.args(statements));
+    harness::within(harness::LIMIT, "it begins", || transaction.output().contains("BEGIN"));
     cluster.admin("switchover --yes");
+    harness::within(harness::LIMIT, "it ends", || !transaction.is_running());
+    assert!(transaction.output().contains("COMMIT"), "{}", transaction.output());
     let written = ledger.finish();
     written.assert_no_errors();
     written.assert_stored(&cluster);

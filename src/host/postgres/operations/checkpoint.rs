@@ -34,7 +34,7 @@ impl ShutdownCheckpoint {
     /// Starts the checkpoints and the drain in the background, and waits briefly for them to
     /// finish.
     pub(super) async fn start(&self) -> Result<(), PostgresError> {
-        let client = self.server.session().await?;
+        let client = self.server.private_session().await?;
         let mut task = AbortOnDropHandle::new(tokio::spawn(prepare_shutdown(client)));
         // Clients are blocked as soon as the drain finishes, so wait for it here. Waiting for the
         // next observation would block them for up to 100 ms longer.

@@ -99,6 +99,13 @@ impl ManagedServer {
         self.session.get(self.instance()).await
     }
 
+    /// Like [`Self::session`], but prefers the database in which clients cannot hold locks. This is
+    /// for work that is not retried.
+    pub(super) async fn private_session(&self) -> Result<CachedSession, SessionError> {
+        self.session.move_to_private_database(self.instance()).await;
+        self.session().await
+    }
+
     pub(super) async fn replace_session_if_blocked(&self) {
         self.session.replace_if_blocked(self.instance()).await;
     }

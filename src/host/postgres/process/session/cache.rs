@@ -37,15 +37,22 @@ impl SessionCache {
         Ok(CachedSession { session: Some(session), cache: self.clone() })
     }
 
-    /// Moves to the event log database if the cached session has been blocked by a lock. Ordinary
-    /// roles cannot connect to that database, so they cannot lock its catalogs. If the login fails,
-    /// for example because a shared catalog is locked, the old session is kept.
+    /// Moves to the private database if the cached session has been blocked by a lock.
     pub(crate) async fn replace_if_blocked(&self, instance: &PostgresInstance) {
         let should_move = |session: &Session| {
             session.was_blocked.load(Ordering::Relaxed) && session.database != event_log::DATABASE
         };
         let is_blocked = self.0.lock().as_ref().is_some_and(should_move);
-        if is_blocked && let Ok(session) = connect_to_private_database(instance).await {
+        if is_blocked {
+            self.move_to_private_database(instance).await;
+        }
+    }
+
+    /// Replaces the cached session with one in the event log database. Ordinary roles cannot
+    /// connect to that database, so they cannot lock its catalogs. If the login fails, for example
+    /// because a shared catalog is locked, the old session is kept.
+    pub(crate) async fn move_to_private_database(&self, instance: &PostgresInstance) {
+        if let Ok(session) = connect_to_private_database(instance).await {
             *self.0.lock() = Some(session);
         }
     }
