@@ -36,11 +36,12 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// Whether a client got a wrong answer, or may have. All other violations concern only progress
-    /// or what the operator is told.
+    /// Whether a client got a wrong answer, or may have. All other violations concern only
+    /// progress, what the operator is told, or a scenario's own expectations.
     #[must_use]
     pub fn concerns_safety(&self) -> bool {
-        !self.concerns_status() && !["I9", "I13", "I15", "log"].contains(&&*self.invariant)
+        !self.concerns_status()
+            && !["I9", "I13", "I15", "log", "expect"].contains(&&*self.invariant)
     }
 
     fn concerns_status(&self) -> bool {
