@@ -233,9 +233,10 @@ impl OutageMeter {
             // The primary notices a lost standby only after a timeout. A confirmation is evidence
             // of contact even if the standby's node cannot report it.
             Some((CommitBlocker::TooFewStandbys, since)) if self.has_seen_service => {
-                let confirmed_at = Some(commits.confirmed_at)
-                    .filter(|_| self.rules.date_outage_after_confirmation());
-                let last_contact = self.received_at.max(confirmed_at.unwrap_or_default());
+                let mut last_contact = self.received_at;
+                if self.rules.date_outage_after_confirmation() {
+                    last_contact = last_contact.max(commits.confirmed_at);
+                }
                 let timeout = control.settings.timing.replication_timeout();
                 since.min(last_contact.max(now.before(timeout + STALL_MIN)))
             }

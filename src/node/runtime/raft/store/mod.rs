@@ -152,8 +152,10 @@ impl<D: Disk> Store<D> {
 
     /// How long a durable write takes at present; zero if that is unknown.
     pub(crate) fn write_time(&self) -> Duration {
-        let times = self.write_times.as_ref().filter(|_| self.store.rules.time_raft_writes());
-        times.map(|times| times.typical()).unwrap_or_default()
+        match &self.write_times {
+            Some(times) if self.store.rules.time_raft_writes() => times.typical(),
+            _ => Duration::ZERO,
+        }
     }
 
     /// Returns the random ID that distinguishes this store from any replacement.
@@ -303,9 +305,10 @@ impl<D: Disk> Store<D> {
             let database = store.database.as_ref().ok_or(redb::Error::DatabaseClosed);
             store.gate.allow_writes(|| commit(database?, durability, work))
         };
-        match self.write_times.as_ref().filter(|_| matches!(durability, Durability::Immediate)) {
-            Some(times) => times.measure(self.disk.run(write)).await,
-            None => self.disk.run(write).await,
+        let is_durable = matches!(durability, Durability::Immediate);
+        match &self.write_times {
+            Some(times) if is_durable => times.measure(self.disk.run(write)).await,
+            _ => self.disk.run(write).await,
         }
     }
 

@@ -68,8 +68,10 @@ impl RecentWrites {
         }
         let valid = self.finished.iter().filter(|(began, _)| now.since(*began) <= VALID_FOR);
         let times: Vec<Duration> = valid.map(|(_, took)| *took).collect();
-        let fastest = times.iter().min().filter(|_| times.len() == SAMPLES);
-        fastest.copied().unwrap_or_default()
+        if times.len() < SAMPLES {
+            return Duration::ZERO;
+        }
+        times.into_iter().min().unwrap_or_default()
     }
 }
 
