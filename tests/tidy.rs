@@ -477,7 +477,10 @@ fn every_link_of_the_documents_leads_somewhere() {
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             let target =
                 if file.is_empty() { root().join(&document) } else { directory.join(file) };
-            let leads = target.exists() && (heading.is_empty() || has_heading(&target, heading));
+            // The manual's site gets a copy of each linked file, which cannot be a directory.
+            let exists =
+                if document.starts_with("docs/") { target.is_file() } else { target.exists() };
+            let leads = exists && (heading.is_empty() || has_heading(&target, heading));
             if !link.contains("://") && !leads {
                 violations.push(format!("{document} links to {link}"));
             }
