@@ -241,19 +241,50 @@ task_replace_member() {
     expect "the address of db3" "$(addresses '.member == "db3"')" 10.0.0.6
 }
 
+current_stanza() { ask backup now | sed -n 's/The stanza is \(.*\)\./\1/p'; }
+
+# Takes a backup, and selects its stanza for the next restore.
+select_stanza() {
+    sed -i /pg_replica_restore_stanza/d inventory.yml
+    sed -i "/^    pg_replica_backup:/a\    pg_replica_restore_stanza: $(current_stanza)" inventory.yml
+}
+
+# A new cluster needs an odd number of voters.
+drop_witness() {
+    grep -q judge: inventory.yml || return 0
+    lose_host 8
+    sed -i /judge:/d inventory.yml
+}
+
 task_restore() {
     suspend_client
     expect "a restore time for a running cluster" "$(fails_with 'already exists' -e pg_replica_restore_time=latest)" yes
-    ask backup now >/dev/null
-    # A new cluster needs an odd number of voters.
-    if grep -q judge: inventory.yml; then
-        lose_host 8
-        sed -i /judge:/d inventory.yml
-    fi
+    select_stanza
+    drop_witness
     follow tasks/restore.md 'With Ansible'
     expect "an empty cluster is refused" "$(fails_with 'already has backups of shop (shop-')" yes
     expect "the service after a reboot" "$(ssh root@10.0.0.1 'systemctl is-enabled pg_replica')" disabled
     follow tasks/restore.md 'Run the playbook' 's/2026-12-24 03:00+01/latest/' '###'
-    expect "the plan" "$(grep -c '"stanza  *shop-' "$work/output")" 1
+    expect "the restore's result" "$(tail -n 2000 "$work/output" | grep -cm 1 'Restored backup .* on timeline')" 1
+    resume_client
+}
+
+task_rotate_passphrase() {
+    local before
+    before=$(current_stanza)
+    sed -i s/SECRET-PASSPHRASE/SECRET-PASSPHRASE-2/ inventory.yml
+    run "another passphrase" <<<"$playbook"
+    [[ $(current_stanza) != "$before" ]] || fail "the cluster still writes to stanza $before"
+}
+
+task_lose_all_hosts() {
+    local host members
+    suspend_client
+    select_stanza
+    members=$(addresses '.member != "judge"')
+    drop_witness
+    for host in $members; do lose_host "${host##*.}"; done
+    for host in $members; do tour_host "${host##*.}"; done
+    follow tasks/restore.md 'Run the playbook' 's/2026-12-24 03:00+01/latest/' '###'
     resume_client
 }

@@ -34,7 +34,7 @@ create_images() {
     empty_debian "$1/debian" apt
     echo force-unsafe-io >"$1/debian/etc/dpkg/dpkg.cfg.d/unsafe"
     in_root "$1/debian" "apt-get clean && apt-get update &&
-        apt-get install --yes --download-only $packages ca-certificates locales procps bzip2 lz4 zstd '^postgresql-[0-9]+-cron$'"
+        apt-get install --yes --download-only $packages ca-certificates locales procps '^postgresql-[0-9]+-cron$'"
     printf '%s\n' '#!/bin/sh' '# Debian is out of reach, so only the repositories that a test has added are updated.' \
         '[ "$1" != update ] || set -- "$@" -o Dir::Etc::sourcelist=/dev/null -o APT::Get::List-Cleanup=0' \
         'exec /usr/bin/apt-get "$@"' >"$1/debian/usr/local/bin/apt-get"

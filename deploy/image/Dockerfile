@@ -17,7 +17,7 @@ RUN export DEBIAN_FRONTEND=noninteractive install="apt-get install --yes --no-in
     apt-get update && $install /tmp/pg-replica_*.deb ca-certificates locales procps postgresql-common && \
     localedef --inputfile en_US --charmap UTF-8 en_US.UTF-8 && \
     { $install --simulate /tmp/postgresql-*.deb >/dev/null 2>&1 || /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; } && \
-    $install /tmp/postgresql-*.deb pgbackrest bzip2 lz4 zstd && \
+    $install /tmp/postgresql-*.deb pgbackrest && \
     install -d -o postgres -g postgres /var/lib/postgresql /var/lib/postgresql-wal /var/lib/pgbackrest /var/run/postgresql && \
     apt-get clean && rm -rf /tmp/*.deb /var/lib/apt/lists/* /etc/ssl/private/ssl-cert-snakeoil.key
 

@@ -21,6 +21,11 @@ impl CliError {
     pub(crate) fn failed(message: impl Into<String>) -> Self {
         Self { message: message.into(), exit_code: 1 }
     }
+
+    /// An outcome that cannot be determined (exit code 3).
+    pub(crate) fn unknown(message: impl Into<String>) -> Self {
+        Self { message: message.into(), exit_code: 3 }
+    }
 }
 
 impl From<ConfigError> for CliError {

@@ -17,45 +17,35 @@ pub struct BackupState {
     pub is_running: bool,
     /// Number of backup requests that the node has accepted since it started.
     pub requests: u64,
-    /// The current backup problem, if any. The primary reports why its latest data is not safely
-    /// backed up, while a standby reports why it cannot use the repository.
+    /// The current backup problem, if any. The primary reports why its backups fail, while a
+    /// standby reports why it cannot use the repository.
     pub problem: Option<Diagnostic>,
-    /// Warnings from pgBackRest. Repository damage is also reported here if it affects only older
-    /// data.
+    /// The warnings that pgBackRest issued during the last backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Diagnostic>,
-    /// The result of the primary's last repository check. This is `None` on a standby, and also
-    /// when no backup is known to be restorable.
+    /// Whether pgBackRest reports the stanza as encrypted. Only the primary reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recovery_window: Option<RecoveryWindow>,
+    pub is_encrypted: Option<bool>,
+    /// The last verification of the stanza. Only the primary reports this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification: Option<Verification>,
 }
 
-/// The time range available for point-in-time recovery. A point in time is restorable if the
-/// repository holds an earlier verified backup and all the WAL in between.
+/// What `pgbackrest verify` said.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoveryWindow {
-    /// The earliest restorable time.
-    pub from: UnixTime,
-    /// The latest restorable time.
-    pub to: UnixTime,
-    /// Periods within the window that cannot be restored, oldest first. The endpoints of a gap are
-    /// themselves restorable.
-    pub gaps: Vec<(UnixTime, UnixTime)>,
-    /// Whether pgBackRest reports the stanza as encrypted.
-    pub is_encrypted: bool,
-    /// When the repository check started.
-    pub verified_at: UnixTime,
+pub struct Verification {
+    /// When the verification finished.
+    pub at: UnixTime,
+    /// Whether it found no errors.
+    pub is_ok: bool,
+    /// The label of the newest full backup when the verification started.
+    pub full_backup: String,
 }
 
-impl fmt::Display for RecoveryWindow {
+impl fmt::Display for Verification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "restorable from {} to {}", self.from, self.to)?;
-        match self.gaps.len() {
-            0 => {}
-            1 => f.write_str(" with 1 gap")?,
-            gaps => write!(f, " with {gaps} gaps")?,
-        }
-        let encryption = if self.is_encrypted { "encrypted" } else { "not encrypted" };
-        write!(f, ", {encryption}, verified at {}", self.verified_at)
+        let errors = if self.is_ok { "no errors" } else { "ERRORS" };
+        let at = UnixTime(self.at.0 - self.at.0 % 1_000);
+        write!(f, "pgbackrest verify found {errors} at {at}")
     }
 }

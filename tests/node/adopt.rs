@@ -230,6 +230,14 @@ fn a_backup_is_restored_to_a_point_in_time_and_becomes_a_new_cluster() {
     let restore_command = documented("--restore-command '", "'").replace("/archive", &archive);
     let options = ["--yes", "--restore-command", &restore_command, "--target-time", &wanted];
     let restore = || outcome(cluster.node("restore", 1, &[]).args(options));
+    // This attempt leaves its server running.
+    let mut stuck = cluster.node("restore", 1, &[]);
+    let mut stuck =
+        stuck.args(["--yes", "--restore-command", "sleep 60"]).spawn().expect("it runs");
+    within(LIMIT, "its server starts", || {
+        Path::new(&cluster.path(1, "data/postmaster.pid")).exists()
+    });
+    stuck.kill().and_then(|()| stuck.wait()).expect("it was started here");
     assert_contains(&restore().unwrap(), &system_id);
     assert_contains(&restore().unwrap_err(), "does not contain a freshly restored backup");
     start_node(&mut cluster, &system_id);

@@ -36,7 +36,7 @@ groups:
           summary: "{{ $labels.scope }} is failing the {{ $labels.code }} check{{ with $labels.member }} on {{ . }}{{ end }}."
           description: Run `pg_replica status` on any member for details and a suggested command.
       - alert: Degraded
-        expr: max by (scope, code, member) (pg_replica_health_check{severity!="notice", code!~"CLUSTER_SPLIT|SINGLE_COPY|DISK_FULL|ARCHIVE_FAILING|FAILOVER_PAUSED|RESTART_PENDING|POSTGRES_OUTDATED|SERVICE_OUTDATED|NO_RECOVERY_WINDOW"})
+        expr: max by (scope, code, member) (pg_replica_health_check{severity!="notice", code!~"CLUSTER_SPLIT|SINGLE_COPY|DISK_FULL|ARCHIVE_FAILING|FAILOVER_PAUSED|RESTART_PENDING|POSTGRES_OUTDATED|SERVICE_OUTDATED|NO_BACKUP"})
         for: 2m
         labels:
           severity: warning
@@ -45,7 +45,7 @@ groups:
           summary: "{{ $labels.scope }} is failing the {{ $labels.code }} check{{ with $labels.member }} on {{ . }}{{ end }}."
           description: Run `pg_replica status` on any member for details and a suggested command.
       - alert: MaintenanceDue
-        expr: max by (scope, code, member) (pg_replica_health_check{code=~"FAILOVER_PAUSED|RESTART_PENDING|POSTGRES_OUTDATED|SERVICE_OUTDATED|NO_RECOVERY_WINDOW|BACKUP_WARNING|BACKUPS_DISABLED"})
+        expr: max by (scope, code, member) (pg_replica_health_check{code=~"FAILOVER_PAUSED|RESTART_PENDING|POSTGRES_OUTDATED|SERVICE_OUTDATED|NO_BACKUP|BACKUP_WARNING|BACKUPS_DISABLED"})
         for: 4h
         labels:
           severity: warning

@@ -96,3 +96,5 @@ restore:
   stanza: ""
   # Set to true if the restored cluster should not take backups of its own.
   noBackups: false
+  # Other options for `pg_replica restore`, such as "--target-timeline 3 -- --process-max=8".
+  options: ""

@@ -1,18 +1,18 @@
 //! `pg_replica restore`: restores a backup to create a new cluster or a standby.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pg_replica_host::postgres::{
-    AccessSource, PostgresInstance, Purpose, RestorePlan, adopt, restore,
+    PostgresInstance, Purpose, RecoverySettings, StanzaSummary, adopt, restore,
 };
 use tokio::runtime::Builder;
 
 use crate::client::ApiClient;
 use crate::config::{ConfigArgs, LoadedConfig};
 use crate::error::{CliError, start_runtime};
-use crate::screen::print_line;
-use crate::screen::restore_plan::{member_names, plan_text};
-use crate::service::restored::{self, BackupChoice};
+use crate::screen::restore::{member_names, restore_text};
+use crate::screen::{print_error, print_line};
+use crate::service::restored::{self, BackupChoice, PreparedRestore};
 
 use super::cluster::confirm;
 
@@ -22,12 +22,12 @@ use super::cluster::confirm;
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     choice: BackupChoice,
-    /// Show the plan, try out the saved settings on this host and verify the backup, without
-    /// restoring. Nothing is changed, so the old cluster can keep running.
+    /// Show what would be run and what `pgbackrest info` reports, without restoring. Nothing is
+    /// changed, so the old cluster can keep running. Only a test restore proves a backup.
     #[arg(long, requires = "from")]
     check: bool,
     /// List the repository's backups of clusters that have this cluster's name, without restoring.
-    /// Prints nothing if there are none.
+    /// The exit code is 1 if the repository is missing or unreadable, and 3 if it is empty.
     #[arg(long, requires = "from", conflicts_with = "check")]
     list: bool,
     /// Restore the backup as a standby of the running cluster, rather than as the initial database
@@ -46,9 +46,9 @@ pub(super) struct RestoreArgs {
 }
 
 const PREPARATION: &str = "\
-Run this command with --check first, while the old cluster is still up. Then run the restore on
-one data member's host before starting any member of the new cluster. Finally, start all members.
-See docs/tasks/restore.md for examples.";
+This command runs `pgbackrest restore` and PostgreSQL's recovery, and makes the result a new
+cluster. Run it on one data member's host before starting any member of that cluster, and then
+start all members. If it fails, run it again. See docs/tasks/restore.md for examples.";
 
 impl RestoreArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
@@ -60,9 +60,7 @@ impl RestoreArgs {
         };
         let runtime = start_runtime(Builder::new_current_thread())?;
         if self.list {
-            let lines = runtime.block_on(self.choice.existing(&loaded.config.cluster))?;
-            lines.iter().for_each(|line| print_line(line));
-            return Ok(());
+            return runtime.block_on(self.list(&loaded.config.cluster));
         }
         if self.choice.from.is_none() {
             runtime.block_on(self.recover_in_place(&instance))?;
@@ -72,12 +70,15 @@ impl RestoreArgs {
             return Ok(());
         }
         runtime.block_on(async {
-            let plan = self.choice.plan(&loaded.config, &instance, self.purpose()).await?;
-            print_line(&plan_text(&plan, self.purpose()));
+            let prepared = self.choice.prepare(&loaded.config, &instance, self.purpose()).await?;
+            print_line(&restore_text(&prepared));
             if self.check {
-                return Ok(self.check(&plan, &loaded, &instance).await?);
+                return Ok(self.check(&prepared, &loaded, &instance).await?);
             }
-            self.fetch(&plan, &loaded, instance).await
+            match self.purpose() {
+                Purpose::NewCluster => self.restore_cluster(&prepared, &loaded, instance).await,
+                Purpose::Standby => self.restore_standby(&prepared, &instance).await,
+            }
         })
     }
 
@@ -85,69 +86,83 @@ impl RestoreArgs {
         if self.standby { Purpose::Standby } else { Purpose::NewCluster }
     }
 
+    async fn list(&self, cluster: &str) -> Result<(), CliError> {
+        let Some(stanzas) = self.choice.existing(cluster).await? else {
+            return Err(CliError::unknown(
+                "the repository is empty; if you expected backups, make sure that it is mounted",
+            ));
+        };
+        if stanzas.is_empty() {
+            print_error(&format!("The repository has no backups of cluster {cluster}."));
+            return Ok(());
+        }
+        stanzas.iter().for_each(|stanza| print_line(&stanza.to_string()));
+        if !stanzas.iter().any(StanzaSummary::is_readable) {
+            return Err(CliError::failed("none of the stanzas could be read"));
+        }
+        Ok(())
+    }
+
     async fn check(
         &self,
-        plan: &RestorePlan,
+        PreparedRestore { restore, .. }: &PreparedRestore,
         loaded: &LoadedConfig,
         instance: &PostgresInstance,
     ) -> Result<()> {
-        let mut problems = plan.problems(&plan.instance_on(instance)?).await;
-        let mut in_use = plan.occupied_directories(instance);
+        print_line(&format!("\n{}", restore.describe_backups().await?));
+        let mut in_use = restore.occupied_directories(instance);
         if !self.standby {
-            let members = restored::check_members(&loaded.config, &plan.cluster);
-            problems.extend(members.err().map(|why| why.to_string()));
+            restored::check_members(&loaded.config, &restore.saved.cluster)?;
             if loaded.config.store_dir().exists() {
                 in_use.push(loaded.config.state_dir.clone());
             }
         }
-        ensure!(
-            problems.is_empty(),
-            "the restore would probably fail:\n- {}",
-            problems.join("\n- ")
-        );
-        plan.verify().await?;
-        if in_use.is_empty() {
-            print_line("The restore can begin.");
-            return Ok(());
+        if !in_use.is_empty() {
+            let hosts = if self.standby { "this host" } else { "every member" };
+            print_line(&format!(
+                "Before the restore, stop pg_replica on {hosts} and move these directories out of \
+                 the way:"
+            ));
+            in_use.iter().for_each(|directory| print_line(&format!("  {}", directory.display())));
         }
-        let hosts = if self.standby { "this host" } else { "every member" };
-        print_line(&format!(
-            "The restore can begin after you stop pg_replica on {hosts} and move these \
-             directories out of the way:"
-        ));
-        in_use.iter().for_each(|directory| print_line(&format!("  {}", directory.display())));
+        print_line("Nothing was restored or verified. Only a test restore proves a backup.");
         Ok(())
     }
 
-    async fn fetch(
+    async fn restore_cluster(
         &self,
-        plan: &RestorePlan,
+        PreparedRestore { restore, warnings }: &PreparedRestore,
         loaded: &LoadedConfig,
         mut instance: PostgresInstance,
     ) -> Result<(), CliError> {
-        if !self.standby {
-            check_cluster_is_new(loaded).await?;
-            restored::check_members(&loaded.config, &plan.cluster)?;
-        }
-        restored::check_host(plan, &instance).await?;
-        self.confirm(&format!("from stanza {}", plan.stanza()), &instance)?;
-        let data = instance.data.display().to_string();
-        if self.standby {
-            plan.run(&instance, print_line).await?;
-            print_line(&format!("Restored {data}. Now start pg_replica on this host."));
-            return Ok(());
-        }
-        restored::for_new_cluster(plan, &loaded.config, &mut instance).await?;
-        adopt(&instance, None, false).await?;
-        let end = plan.end.time.map_or_else(|| plan.end.lsn.to_string(), |time| time.to_string());
-        let members = member_names(&plan.cluster.members);
-        print_line(&format!("Restored {data} up to {end}. Now start pg_replica on {members}."));
-        if matches!(plan.access, AccessSource::Unknown { .. }) {
-            print_line(
-                "WARNING: No access rules were restored. Grant access with `pg_replica config set \
-                 hba=RULE` and `pg_replica access grant`.",
-            );
-        }
+        let cluster = &restore.saved.cluster;
+        check_cluster_is_new(loaded).await?;
+        restored::check_members(&loaded.config, cluster)?;
+        self.confirm(&format!("from stanza {}", restore.stanza()), &instance)?;
+        let summary = restored::for_new_cluster(restore, &loaded.config, &mut instance).await?;
+        adopt(&instance, None, false).await.context(
+            "the database was recovered, but could not be prepared for the new cluster (override a \
+             parameter with --set postgres.parameters.NAME=VALUE, and run the restore again)",
+        )?;
+        // The messages of pgBackRest and PostgreSQL have pushed these off the screen.
+        warnings.iter().for_each(|warning| print_line(&format!("WARNING: {warning}")));
+        print_line(&summary);
+        print_line(&format!("Now start pg_replica on {}.", member_names(&cluster.members)));
+        Ok(())
+    }
+
+    async fn restore_standby(
+        &self,
+        PreparedRestore { restore, .. }: &PreparedRestore,
+        instance: &PostgresInstance,
+    ) -> Result<(), CliError> {
+        restored::check_unoccupied(restore, instance)?;
+        self.confirm(&format!("from stanza {}", restore.stanza()), instance)?;
+        let staged = restore.stage(instance, print_line).await?;
+        let summary = staged.summary.clone();
+        staged.install(instance)?;
+        print_line(&summary);
+        print_line("Now start pg_replica on this host.");
         Ok(())
     }
 
@@ -155,21 +170,33 @@ impl RestoreArgs {
         let data = instance.data.display();
         self.confirm(&format!("in {data}"), instance)?;
         let choice = &self.choice;
-        let wanted = [
-            ("restore_command", self.restore_command.clone()),
-            ("recovery_target_time", choice.target_time.clone()),
-            ("recovery_target_lsn", choice.target_lsn.clone()),
-            ("recovery_target_name", choice.target_name.clone()),
-            ("recovery_target_timeline", choice.target_timeline.map(|it| it.to_string())),
-        ];
-        let wanted = wanted.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        let recovered =
-            restore(instance, self.purpose(), &Vec::from_iter(wanted), print_line).await;
-        let last = recovered?.unwrap_or("none after the backup".into());
-        print_line(&format!("Recovered {data}. Last commit: {last}."));
+        let mut settings = RecoverySettings::read(instance);
+        for (name, value) in [
+            ("restore_command", &self.restore_command),
+            ("recovery_target_time", &choice.target_time),
+            ("recovery_target_lsn", &choice.target_lsn),
+            ("recovery_target_name", &choice.target_name),
+            ("recovery_target_timeline", &choice.target_timeline),
+        ] {
+            value.iter().for_each(|value| settings.set(name, value.clone()));
+        }
+        let recovered = restore(instance, self.purpose(), &settings, print_line).await?;
+        print_line(&format!("Recovered {data} {recovered}."));
         if self.standby {
             print_line("Now start pg_replica on this host.");
+            return Ok(());
         }
+        if !settings.has_target() {
+            print_line(
+                "WARNING: recovery ended at the first file that restore_command could not fetch, \
+                 and pg_replica cannot tell whether your archive holds later WAL. If you expected \
+                 a later commit, copy the backup again and repeat the restore.",
+            );
+        }
+        print_line(
+            "WARNING: pg_hba.conf and pg_ident.conf are those of the backup. Remove any access \
+             that was revoked since.",
+        );
         Ok(())
     }
 

@@ -29,7 +29,7 @@ use crate::config::{
 };
 use crate::error::{CliError, start_runtime};
 use crate::screen::print_line;
-use crate::screen::restore_plan::plan_text;
+use crate::screen::restore::restore_text;
 use crate::service;
 use crate::service::restored::{self, BackupChoice};
 
@@ -221,15 +221,12 @@ impl BecomeMemberArgs {
     async fn find_database(&self, file: &Path) -> Result<SystemId, CliError> {
         let loaded = load(Some(file), &Overrides::default())?;
         let mut instance = loaded.postgres_instance()?.expect("this member is not a witness");
-        if let Some(choice) = self.in_container.as_ref().and_then(|it| it.restores.as_ref())
-            && !restored::is_complete(&loaded.config, &instance)
-        {
+        if let Some(choice) = self.in_container.as_ref().and_then(|it| it.restores.as_ref()) {
             let config = &loaded.config;
-            let mut plan = choice.plan(config, &instance, Purpose::NewCluster).await?;
-            restored::grant_admin(config, &mut plan.cluster);
-            print_line(&plan_text(&plan, Purpose::NewCluster));
-            restored::check_host(&plan, &instance).await?;
-            restored::for_new_cluster(&plan, config, &mut instance).await?;
+            let mut prepared = choice.prepare(config, &instance, Purpose::NewCluster).await?;
+            restored::grant_admin(config, &mut prepared.restore.saved.cluster);
+            print_line(&restore_text(&prepared));
+            print_line(&restored::for_new_cluster(&prepared.restore, config, &mut instance).await?);
         }
         if self.bootstrap {
             let adopted = adopt(&instance, Some(&self.config_dir), false).await?;

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
+use clap::Parser;
+use itertools::Itertools;
 use pg_replica_host::mounts::is_mount_point;
 use pg_replica_host::postgres::sibling;
 use pg_replica_host::priority;
@@ -98,14 +100,25 @@ pub(crate) fn access_by_secret() -> Option<(Vec<String>, [Pem; 3])> {
 fn backup_choice(environment: &Environment) -> Result<Option<BackupChoice>, CliError> {
     let time = environment.text("CLUSTER_RESTORE")?;
     let Some(time) = time.filter(|time| time != "none") else { return Ok(None) };
+    let from = repository(environment)?;
+    let options = environment.text("CLUSTER_RESTORE_OPTIONS")?.unwrap_or_default();
+    let words = ["restore", "--from", &from].into_iter().chain(options.split_whitespace());
+    let RestoreOptions { choice } = RestoreOptions::try_parse_from(words)
+        .map_err(|why| CliError::usage(format!("CLUSTER_RESTORE_OPTIONS: {why}")))?;
     Ok(Some(BackupChoice {
-        from: Some(repository(environment)?),
-        target_time: Some(time).filter(|time| time != "latest"),
-        stanza: environment.text("CLUSTER_RESTORE_STANZA")?,
-        no_backups: environment.is_true("CLUSTER_RESTORE_NO_BACKUPS")?,
+        target_time: Some(time).filter(|time| time != "latest").or(choice.target_time),
+        stanza: environment.text("CLUSTER_RESTORE_STANZA")?.or(choice.stanza),
+        no_backups: environment.is_true("CLUSTER_RESTORE_NO_BACKUPS")? || choice.no_backups,
         config_members: true,
-        ..BackupChoice::default()
+        ..choice
     }))
+}
+
+/// The options of `pg_replica restore` that `CLUSTER_RESTORE_OPTIONS` may contain.
+#[derive(Parser)]
+struct RestoreOptions {
+    #[command(flatten)]
+    choice: BackupChoice,
 }
 
 fn repository(environment: &Environment) -> Result<String, CliError> {
@@ -121,10 +134,15 @@ fn check_for_backups(volume: Volume, environment: &Environment) -> Result<(), Cl
         return Ok(());
     }
     let choice = BackupChoice { from: Some(repository(environment)?), ..BackupChoice::default() };
+    if !choice.has_repository()? {
+        return Ok(());
+    }
     let found = start_runtime(Builder::new_current_thread())?.block_on(choice.existing(CLUSTER));
-    let why = match found {
+    let why = match found.map(Option::unwrap_or_default) {
         Ok(stanzas) if stanzas.is_empty() => return Ok(()),
-        Ok(stanzas) => format!("the repository already has backups\n  {}", stanzas.join("\n  ")),
+        Ok(stanzas) => {
+            format!("the repository already has backups\n  {}", stanzas.iter().join("\n  "))
+        }
         Err(why) => format!("the repository could not be checked for backups: {why:#}"),
     };
     Err(CliError::usage(format!("refusing to create an empty cluster, because {why}\n{HINT}")))

@@ -7,7 +7,7 @@
 mod draw;
 mod event;
 mod health;
-pub(crate) mod restore_plan;
+pub(crate) mod restore;
 mod status;
 mod terminal;
 #[cfg(test)]
@@ -22,7 +22,7 @@ use pg_replica_node::api::Status;
 pub use draw::draw;
 pub(crate) use event::{cell, event_line, event_summary, time};
 pub(crate) use health::{Palette, check_text, verdict_line};
-pub(crate) use status::{recovery_window_line, status_notes, status_text};
+pub(crate) use status::{status_notes, status_text, verification_line};
 pub use terminal::{Terminal, is_usable};
 pub(crate) use text::{
     headed_table, print, print_error, print_json, print_line, table, truncated, wrapped,

@@ -114,18 +114,16 @@ fn backup_summary(status: &Status) -> Vec<String> {
     }
     let age = status.backup_age_ms.map(|ms| format!("{} ago", duration_text(ms)));
     let mut lines = vec![format!("last backup: {}", age.unwrap_or("NONE".into()))];
-    // Only the primary reports the recovery window.
-    if primary.is_some() {
-        lines.push(recovery_window_line(status));
-    }
+    lines.extend(verification_line(status));
     lines
 }
 
-pub(crate) fn recovery_window_line(status: &Status) -> String {
-    match &status.recovery_window {
-        Some(window) => format!("backups: {window}"),
-        None => "backups: NO VERIFIED RECOVERY WINDOW".into(),
-    }
+pub(crate) fn verification_line(status: &Status) -> Option<String> {
+    let primary = status.members.iter().find(|member| member.is_primary)?;
+    let backup = primary.details.backup.as_ref()?;
+    let encryption = if backup.is_encrypted? { "encrypted" } else { "not encrypted" };
+    let verification = backup.verification.as_ref().map(ToString::to_string);
+    Some(format!("backups: {encryption}, {}", verification.unwrap_or("not verified yet".into())))
 }
 
 fn member_notes(member: &MemberStatus) -> Vec<String> {

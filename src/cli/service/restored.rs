@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use itertools::Itertools;
 use pg_replica_host::postgres::{
-    AccessSource, PostgresInstance, Purpose, RestorePlan, RestoreRequest, RestoreTarget,
-    SavedCluster, backups_of, replace_file,
+    AccessSource, PostgresInstance, Purpose, Restore, RestoreRequest, SavedCluster, SavedState,
+    StanzaSummary, backups_of, is_unused, replace_file,
 };
 use pg_replica_node::api::read_settings;
 use pg_replica_node::runtime::{Addresses, NodeConfig, initial_voters};
@@ -19,7 +19,8 @@ use pg_replica_protocol::control::{
     AccessRole, Grant, Member, MemberKind, MemberTags, Mode, Settings, check_bootstrap,
     check_parameter,
 };
-use pg_replica_protocol::ids::{NodeId, StoreId, Timeline};
+use pg_replica_protocol::ids::{NodeId, StoreId, SystemId, UnixTime};
+use serde::{Deserialize, Serialize};
 
 use crate::config::{Config, read_settings_file};
 use crate::screen::print_line;
@@ -41,14 +42,18 @@ pub(crate) struct BackupChoice {
     /// Stop at this named restore point, created with `pg_create_restore_point()`.
     #[arg(long, value_name = "NAME", group = "target")]
     pub(crate) target_name: Option<String>,
-    /// Recovery target timeline. If the target is a time or a restore point, the default is the
-    /// timeline that was current at that point. Otherwise the default is the newest timeline.
-    #[arg(long, value_name = "NUMBER")]
-    pub(crate) target_timeline: Option<u32>,
-    /// Use only this backup. By default, the restore uses the newest backup that can reach the
-    /// recovery target. If that backup is damaged, older backups are tried.
+    /// The timeline to follow: a number, `latest`, or `current` for that of the backup [default:
+    /// latest].
+    #[arg(long, value_name = "TIMELINE")]
+    pub(crate) target_timeline: Option<String>,
+    /// The backup to restore. By default, pgBackRest chooses the newest one that ended before the
+    /// target time or LSN, or else the newest of all.
     #[arg(long, value_name = "LABEL", requires = "from")]
     pub(crate) backup: Option<String>,
+    /// Accept a restore without a target that cannot reach the end of the archive, for example
+    /// because a WAL segment is missing.
+    #[arg(long, requires = "from")]
+    pub(crate) accept_data_loss: bool,
     /// The stanza to restore, if the repository has several.
     #[arg(long, value_name = "NAME", requires = "from")]
     pub(crate) stanza: Option<String>,
@@ -63,16 +68,42 @@ pub(crate) struct BackupChoice {
     /// recent member list is used, provided that it includes this host.
     #[arg(long, requires = "from")]
     pub(crate) config_members: bool,
+    /// Any other options for `pgbackrest restore`, such as --process-max=8.
+    #[arg(last = true, value_name = "PGBACKREST_OPTIONS", requires = "from")]
+    pub(crate) pgbackrest_options: Vec<String>,
+}
+
+/// A restore whose settings and members have been adapted to the local configuration.
+pub(crate) struct PreparedRestore {
+    pub(crate) restore: Restore,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The content of `restored.json` in the state directory.
+#[derive(Serialize, Deserialize)]
+struct RestoreRecord {
+    /// The pgBackRest command.
+    command: String,
+    /// Where recovery has ended, once it has.
+    summary: Option<String>,
+    system_id: Option<SystemId>,
+    cluster: SavedCluster,
 }
 
 impl BackupChoice {
-    fn target(&self) -> Result<RestoreTarget> {
-        match (&self.target_time, &self.target_lsn, &self.target_name) {
-            (Some(time), ..) => time.parse().map(RestoreTarget::Time).map_err(anyhow::Error::msg),
-            (_, Some(lsn), _) => RestoreTarget::lsn(lsn),
-            (.., Some(name)) => Ok(RestoreTarget::Name(name.clone())),
-            (None, None, None) => Ok(RestoreTarget::Latest),
+    /// The options for `pgbackrest restore`.
+    fn options(&self) -> Result<Vec<String>> {
+        let time = self.target_time.as_deref().map(complete_time).transpose()?;
+        let targets = [("time", &time), ("lsn", &self.target_lsn), ("name", &self.target_name)];
+        let mut options = Vec::new();
+        for (kind, target) in targets {
+            let Some(target) = target else { continue };
+            options.extend([format!("--type={kind}"), format!("--target={target}")]);
         }
+        options.extend(self.target_timeline.iter().map(|it| format!("--target-timeline={it}")));
+        options.extend(self.backup.iter().map(|label| format!("--set={label}")));
+        options.extend(self.pgbackrest_options.iter().cloned());
+        Ok(options)
     }
 
     /// Interprets `--from` as either a settings file or a repository location.
@@ -85,62 +116,62 @@ impl BackupChoice {
         Ok(Settings { backup: [("repository".into(), from)].into(), ..Settings::default() })
     }
 
-    /// Describes the backups of clusters with this name, in one line per stanza.
-    pub(crate) async fn existing(&self, cluster: &str) -> Result<Vec<String>> {
-        let settings = self.settings()?.backup;
-        let Some(repository) = settings.get("repository") else { return Ok(Vec::new()) };
-        // Do not require pgBackRest just to look into a directory that holds no repository.
-        let has_stanzas = Path::new(repository).join("backup").try_exists();
-        if repository.starts_with('/') && has_stanzas.is_ok_and(|exists| !exists) {
-            return Ok(Vec::new());
-        }
-        backups_of(cluster, &settings).await
+    /// Whether `--from` names a repository, rather than a settings file without one.
+    pub(crate) fn has_repository(&self) -> Result<bool> {
+        Ok(self.settings()?.backup.contains_key("repository"))
     }
 
-    /// Plans the restore, and adapts the restored settings and member list to the local
-    /// configuration.
-    pub(crate) async fn plan(
+    /// Describes the backups of clusters with this name; see [`backups_of`].
+    pub(crate) async fn existing(&self, cluster: &str) -> Result<Option<Vec<StanzaSummary>>> {
+        backups_of(cluster, &self.settings()?.backup).await
+    }
+
+    /// Reads the stanza, and adapts the saved settings and members to the local configuration.
+    pub(crate) async fn prepare(
         &self,
         config: &Config,
         instance: &PostgresInstance,
         purpose: Purpose,
-    ) -> Result<RestorePlan> {
+    ) -> Result<PreparedRestore> {
         let given = self.settings()?;
         let request = RestoreRequest {
             settings: given.backup.clone(),
             stanza: self.stanza.clone(),
             access_from: self.access_from.clone(),
-            backup: self.backup.clone(),
-            timeline: self.target_timeline.map(Timeline),
-            target: self.target()?,
+            options: self.options()?,
             purpose,
-            report: print_line,
+            accepts_data_loss: self.accept_data_loss,
         };
-        let mut plan = RestorePlan::new(instance, request).await?;
-        // With outdated settings, the first backup could be unencrypted or use a leaked passphrase.
-        let makes_backups = purpose == Purpose::NewCluster && !self.no_backups;
-        if makes_backups && plan.cluster.has_outdated_backup_settings {
-            bail!(
-                "the repository or passphrase for the new cluster's backups may be \
-                 outdated\nDETAIL: Stanza {} has been superseded, and the newer stanza cannot be \
-                 read with these settings.\nHINT: Add --no-backups. After the restore, enable \
-                 backups with the current settings.",
-                plan.stanza()
-            );
+        let mut restore = Restore::open(instance, request).await?;
+        let saved = &mut restore.saved;
+        let mut warnings = Vec::new();
+        if let Some(why) = &saved.unreadable {
+            warnings.push(format!(
+                "could not read the saved settings and members, so this host's configuration file \
+                 is used instead: {why}"
+            ));
+            let hba = std::mem::take(&mut saved.cluster.settings.hba);
+            saved.cluster.settings = Settings { hba, ..config.node_config().settings };
         }
-        if matches!(plan.access, AccessSource::Unknown { .. }) {
-            plan.cluster.settings.hba.clone_from(&given.hba);
+        if let AccessSource::Unknown { known, reason } = &saved.access {
+            saved.cluster.settings.hba.clone_from(&given.hba);
+            let remedy = known.as_ref().map(|it| format!("add --access-from {it}, or "));
+            warnings.push(format!(
+                "no access rules are restored, because {reason}. To allow more than local logins, \
+                 {}use `pg_replica config set hba=RULE` and `pg_replica access grant` afterward",
+                remedy.unwrap_or_default()
+            ));
         }
-        if plan.cluster.cluster != config.cluster {
-            restrict_copy(&config.settings.hba, &mut plan.cluster.settings.hba);
-        }
-        self.choose_members(config, instance, &mut plan.cluster);
         if purpose == Purpose::NewCluster {
-            plan.warnings.extend(make_first_primary(config, &mut plan.cluster.members));
+            if saved.cluster.cluster != config.cluster {
+                restrict_copy(&config.settings.hba, &mut saved.cluster.settings.hba);
+            }
+            self.choose_members(config, instance, &mut saved.cluster, &mut warnings);
+            warnings.extend(make_first_primary(config, &mut saved.cluster.members));
+            self.adapt_settings(config, given, saved, &mut warnings);
+            saved.cluster.rename_grants(&config.cluster);
         }
-        self.adapt_settings(config, given, &mut plan);
-        plan.cluster.rename_grants(&config.cluster);
-        Ok(plan)
+        Ok(PreparedRestore { restore, warnings })
     }
 
     /// Chooses between the member list in the backup and the one in the configuration file, and
@@ -154,13 +185,23 @@ impl BackupChoice {
         config: &Config,
         instance: &PostgresInstance,
         cluster: &mut SavedCluster,
+        warnings: &mut Vec<String>,
     ) {
         let shares_identity = cluster.shares_identity_with(instance);
         let own = cluster.members.get(&config.member);
         let was_member = own.is_some_and(|it| it.address == config.me().peers.to_string());
         let has_changed = config.join || !cluster.members.keys().eq(config.members.keys());
         if shares_identity && was_member && has_changed && !self.config_members {
-            return;
+            let mut members = cluster.members.clone();
+            make_first_primary(config, &mut members);
+            if config.join || is_initial_voter(config, &members) {
+                return;
+            }
+            warnings.push(
+                "this member would not be a voter among the saved members, so those in its \
+                 configuration file are used instead"
+                    .into(),
+            );
         }
 
         let saved = std::mem::replace(&mut cluster.members, config.node_config().initial_members);
@@ -179,20 +220,34 @@ impl BackupChoice {
         }
     }
 
-    fn adapt_settings(&self, config: &Config, given: Settings, plan: &mut RestorePlan) {
-        let SavedCluster { members, settings, .. } = &mut plan.cluster;
+    fn adapt_settings(
+        &self,
+        config: &Config,
+        given: Settings,
+        saved: &mut SavedState,
+        warnings: &mut Vec<String>,
+    ) {
+        let SavedCluster { members, settings, .. } = &mut saved.cluster;
         settings.version = 0;
         settings.paused = false;
         settings.parameters.extend(config.postgres.parameters.clone());
         settings.parameters.retain(|name, _| !Settings::ARCHIVING.contains(&name.as_str()));
         // The backup may come from a release that accepted different parameters.
         settings.parameters.retain(|name, value| {
-            let warn = |why| plan.warnings.push(format!("skipping parameter {name}: {why}"));
+            let warn = |why| warnings.push(format!("skipping parameter {name}: {why}"));
             check_parameter(name, value).map_err(warn).is_ok()
         });
         settings.backup.extend(given.backup);
         if self.no_backups {
             settings.backup.clear();
+        } else if saved.has_outdated_backup_settings {
+            // The first backup could otherwise be unencrypted, or use a leaked passphrase.
+            settings.backup.clear();
+            warnings.push(
+                "the new cluster takes no backups, because this stanza's repository or passphrase \
+                 may be outdated. Enable backups with the current settings afterward"
+                    .into(),
+            );
         }
         // `quorum-sync` requires two members that can be promoted. A single-member cluster keeps
         // its mode, which takes effect once it has a standby.
@@ -200,6 +255,17 @@ impl BackupChoice {
             settings.mode = Mode::Async;
         }
     }
+}
+
+/// Converts a time to the one format that pgBackRest understands, which includes the seconds.
+fn complete_time(text: &str) -> Result<String> {
+    let coarse = text.parse::<UnixTime>()?;
+    // Commits have timestamps in microseconds, but `UnixTime` has only milliseconds.
+    let (_, rest) = text.split_once('.').unwrap_or_default();
+    let fraction: String = rest.chars().take_while(char::is_ascii_digit).take(6).collect();
+    let seconds = UnixTime(coarse.0 - coarse.0 % 1_000).to_string();
+    let point = if fraction.is_empty() { "" } else { "." };
+    Ok(seconds.replace("+00:00", &format!("{point}{fraction}+00")))
 }
 
 /// Restricts access to a backup that is restored under a different cluster name, such as a staging
@@ -249,14 +315,19 @@ fn make_first_primary(config: &Config, members: &mut BTreeMap<NodeId, Member>) -
     ))
 }
 
-/// Fails unless this host can start a cluster with the planned members.
+/// The restored member initializes Raft, so it must be a voter.
+fn is_initial_voter(config: &Config, members: &BTreeMap<NodeId, Member>) -> bool {
+    initial_voters(members).any(|(node, _)| *node == config.member)
+}
+
+/// Fails unless this host can start a cluster with the chosen members.
 pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<()> {
     let mut members = cluster.members.clone();
     // Each node reports its real store ID when it starts.
     members.iter_mut().for_each(|(node, member)| member.store_id = StoreId(node.0));
     ensure!(
         !members.is_empty(),
-        "this host is configured with `join = true` but was not a member of the backed-up cluster; \
+        "this host is configured with `join = true`, and the backup does not list it as a member; \
          create configuration files for a new cluster with `pg_replica init`"
     );
     if let Err(why) = check_bootstrap(&members, &cluster.settings) {
@@ -266,12 +337,11 @@ pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<(
         );
     }
 
-    // The restored member initializes Raft, so it must be a voter.
-    let voters = initial_voters(&members).map(|(node, _)| *node).collect_vec();
+    let voters = initial_voters(&members).filter(|(_, it)| it.kind == MemberKind::Data);
     ensure!(
-        voters.contains(&config.member),
+        is_initial_voter(config, &members),
         "this member will not be a voter; run this command on one of {}",
-        voters.iter().filter(|it| members[it].kind == MemberKind::Data).join(", ")
+        voters.map(|(node, _)| node).format(", ")
     );
 
     // If the cluster uses a shared secret, reusing a member number adds no risk, because any member
@@ -293,60 +363,83 @@ pub(crate) fn grant_admin(config: &Config, cluster: &mut SavedCluster) {
     cluster.grants.entry(admin_name(&config.cluster)).or_insert(admin);
 }
 
-/// Fails if the restore would overwrite a database. Problems that we merely predict are reported as
-/// warnings, because the operator can fix them while the backup is being copied.
-pub(crate) async fn check_host(plan: &RestorePlan, host: &PostgresInstance) -> Result<()> {
-    let instance = plan.instance_on(host)?;
-    if let Some(directory) = plan.occupied_directories(&instance).first() {
+/// Fails if the restore would overwrite a database.
+pub(crate) fn check_unoccupied(restore: &Restore, instance: &PostgresInstance) -> Result<()> {
+    if let Some(directory) = restore.occupied_directories(instance).first() {
         bail!(
             "{} is in use; stop pg_replica and move the directory elsewhere, or use another host",
             directory.display()
         );
     }
-    for problem in plan.problems(&instance).await {
-        print_line(&format!("WARNING: {problem}"));
-    }
     Ok(())
 }
 
-/// Restores the data directory, and configures `instance` with the restored parameters.
+/// Restores the data directory, unless an earlier attempt has done so, and prepares `instance`
+/// for the adoption. Returns a sentence that says where recovery has ended.
 pub(crate) async fn for_new_cluster(
-    plan: &RestorePlan,
+    restore: &Restore,
     config: &Config,
     instance: &mut PostgresInstance,
-) -> Result<()> {
-    let file = file(config);
-    // Write this file first, and keep it if the restore fails. If the members are started anyway,
-    // they then report the missing database instead of creating an empty one.
-    fs::create_dir_all(&config.state_dir)
-        .and_then(|()| replace_file(&file, &serde_json::to_vec(&plan.cluster)?))
-        .with_context(|| format!("could not write {}", file.display()))?;
-    instance.parameters.clone_from(&plan.cluster.settings.parameters);
-    plan.run(instance, print_line).await
+) -> Result<String> {
+    let mut record = RestoreRecord {
+        command: restore.command(),
+        summary: None,
+        system_id: restore.system_id(),
+        cluster: restore.saved.cluster.clone(),
+    };
+    let earlier = RestoreRecord::read(config).ok().flatten();
+    if let Some(earlier) = earlier.filter(|it| it.command == record.command)
+        && earlier.summary.is_some()
+        && is_unused(instance)
+    {
+        print_line("An earlier attempt has already recovered the database.");
+        record.summary = earlier.summary;
+        record.write(config)?;
+    } else {
+        check_unoccupied(restore, instance)?;
+        // Write the record first, and keep it if the restore fails. If the members are started
+        // anyway, they then report the missing database instead of creating an empty one.
+        record.write(config)?;
+        let staged = restore.stage(instance, print_line).await?;
+        record.summary = Some(staged.summary.clone());
+        record.write(config)?;
+        staged.install(instance)?;
+    }
+    record.cluster.add_recovery_parameters(&mut instance.parameters);
+    Ok(record.summary.unwrap_or_default())
 }
 
-/// Whether an earlier attempt has already restored the data directory.
-pub(crate) fn is_complete(config: &Config, instance: &PostgresInstance) -> bool {
-    file(config).exists() && instance.data.join("PG_VERSION").exists()
+impl RestoreRecord {
+    fn read(config: &Config) -> Result<Option<Self>> {
+        let file = file(config);
+        if !file.exists() {
+            return Ok(None);
+        }
+        let record = fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        record.with_context(|| format!("could not read {}", file.display()))
+    }
+
+    fn write(&self, config: &Config) -> Result<()> {
+        let file = file(config);
+        fs::create_dir_all(&config.state_dir)
+            .and_then(|()| replace_file(&file, &serde_json::to_vec(self)?))
+            .with_context(|| format!("could not write {}", file.display()))
+    }
 }
 
 /// Builds the runtime configuration, including any cluster state saved by a restore.
 pub(super) fn node_config(config: &Config) -> Result<NodeConfig> {
-    let file = file(config);
     let mut node = config.node_config();
-    if !file.exists() {
+    let Some(RestoreRecord { cluster: saved, system_id, .. }) = RestoreRecord::read(config)? else {
         return Ok(node);
-    }
-    let saved = fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    let saved: SavedCluster =
-        saved.with_context(|| format!("could not read {}", file.display()))?;
+    };
     for (number, member) in &saved.members {
         let known = Addresses { node: member.address.clone(), postgres: member.postgres.clone() };
         node.addresses.entry(*number).or_insert(known);
     }
     Ok(NodeConfig {
         initial_members: saved.members,
-        adopts: saved.system_id,
+        adopts: system_id,
         settings: saved.settings,
         grants: Some(saved.grants),
         removed_members: saved.removed_members,
@@ -363,6 +456,14 @@ fn file(config: &Config) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_target_time_gets_seconds_and_keeps_its_microseconds() {
+        let complete = |text| complete_time(text).unwrap();
+        assert_eq!(complete("2026-12-24 03:00+01"), "2026-12-24 02:00:00+00");
+        assert_eq!(complete("2026-12-24 03:00:05.999999Z"), "2026-12-24 03:00:05.999999+00");
+        assert!(complete_time("2026-12-24 03:00").is_err());
+    }
 
     #[test]
     fn a_copy_with_its_own_clients_rejects_those_of_the_original() {

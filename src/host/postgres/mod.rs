@@ -27,10 +27,10 @@ mod tests;
 mod upgrade;
 mod wal;
 
-pub use backup::inventory::{BackupList, Integrity, ListedBackup};
-pub use backup::plan::{RecoveryEnd, RestorePlan, RestoreRequest, RestoreTarget, backups_of};
-pub use backup::repository::{Backup, Repository, pgbackrest_for_operator};
-pub use backup::saved_cluster::{AccessSource, SavedCluster};
+pub use backup::repository::{Backup, BackupList, Repository, pgbackrest_for_operator};
+pub use backup::restore::{Restore, RestoreRequest, StagedRestore};
+pub use backup::saved_cluster::{AccessSource, SavedCluster, SavedState};
+pub use backup::stanzas::{StanzaSummary, backups_of};
 pub use configuration::installation::{Installation, InstallationError};
 pub use configuration::instance::PostgresInstance;
 pub use configuration::names::{DRILL_ROLE, NODE_ROLE};
@@ -38,7 +38,7 @@ pub use configuration::tls::ServerTls;
 pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::adopted_unlogged::UnloggedOutcome;
 pub use data_directory::leave_until_copied;
-pub use data_directory::restore::{Purpose, restore};
+pub use data_directory::restore::{Purpose, Recovered, RecoverySettings, is_unused, restore};
 pub use data_directory::roles::statements_for_roles;
 pub use data_directory::wal_directory::{check_no_old_wal, new_wal_option};
 pub use files::{remove_file, replace_file, sibling};
@@ -46,7 +46,6 @@ pub use operations::{OsPostgres, ServerAccess};
 pub(crate) use process::kill::KillPermit;
 pub use process::kill::{KillReason, kill_server_blocking};
 pub use replication::forward::forward_replication;
-pub use wal::records::Timestamp;
 
 /// Feeds the bytes to all the file and command output parsers. Used by `tests/fuzz`.
 #[cfg(fuzzing)]

@@ -60,7 +60,8 @@ pub(super) fn next_command(
             on_its_host(&show("pg_stat_archiver"))
         }
         Code::ArchiveFailing | Code::BackupFailing => anywhere("pg_replica backup now"),
-        Code::NoRecoveryWindow | Code::BackupWarning => anywhere("pg_replica backup list"),
+        Code::VerifyFailed => on_its_host("pg_replica pgbackrest verify --output=text --verbose"),
+        Code::NoBackup | Code::BackupWarning => anywhere("pg_replica backup list"),
         Code::BackupsDisabled => anywhere("pg_replica backup --help"),
         Code::CertificateExpiring => anywhere("pg_replica certs --help"),
         Code::ConfigurationInvalid => anywhere(&format!("pg_replica reload {member}")),
@@ -213,13 +214,14 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
              switchover."
         }
         Code::BackupFailing => "Fix the underlying problem before starting another backup.",
-        Code::NoRecoveryWindow => "This warning clears once a backup has been taken and verified.",
+        Code::VerifyFailed => "Take a full backup, and then expire the damaged ones.",
+        Code::NoBackup => "This warning clears once the primary has found or taken a backup.",
         Code::ClockSkew => "Enable NTP. Point-in-time recovery depends on accurate clocks.",
         Code::ServiceOutdated => {
             "If it is safe to stop the member, run `systemctl restart pg_replica` on its host. \
              Restart only one member at a time."
         }
-        Code::BackupWarning => "The most recent data is not affected.",
+        Code::BackupWarning => "The backup has finished regardless.",
         Code::BackupsDisabled => {
             "Replication does not protect against mistakes such as dropping a table."
         }

@@ -10,8 +10,6 @@ use crate::units::duration_text;
 
 /// NTP keeps clocks within milliseconds of each other. The margin allows for delayed reports.
 const CLOCK_SKEW_MAX_MS: u64 = 2_000;
-/// The maximum age of the last backup repository check. The primary normally checks far more often.
-const VERIFICATION_AGE_MAX_MS: u64 = 3_600_000;
 
 pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
     if !view.control.members.contains_key(&view.observer) {
@@ -24,7 +22,7 @@ pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
     findings.extend(view.running_primary().into_iter().flat_map(client_limits));
     findings.extend(view.control.sync.single_copy().map(|it| HealthCode::SingleCopy.on(it, "")));
     findings.extend(failover(view));
-    findings.extend(view.running_primary().and_then(|primary| recovery_window(view, primary)));
+    findings.extend(view.running_primary().and_then(|primary| backups(view, primary)));
     findings.extend(clocks(view));
     findings.extend(leaving_voters(view));
     findings.extend(unfinalized_release(view));
@@ -117,20 +115,13 @@ fn failover(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-fn recovery_window(view: &ClusterView<'_>, primary: &Report) -> Option<Finding> {
+fn backups(view: &ClusterView<'_>, primary: &Report) -> Option<Finding> {
     if view.control.backup_stanza.is_none() {
         let has_other_tool = primary.details.archive.is_some();
         return (!has_other_tool).then(|| HealthCode::BackupsDisabled.in_cluster(""));
     }
-    let backup = primary.details.backup.as_ref();
-    let Some(window) = backup.and_then(|backup| backup.recovery_window.as_ref()) else {
-        return Some(
-            HealthCode::NoRecoveryWindow.in_cluster("no backup is known to be restorable"),
-        );
-    };
-    let age_ms = primary.wall_clock?.0.saturating_sub(window.verified_at.0);
-    let detail = format!("the last verification was {} ago", duration_text(age_ms));
-    (age_ms > VERIFICATION_AGE_MAX_MS).then(|| HealthCode::NoRecoveryWindow.in_cluster(detail))
+    let last_at = primary.details.backup.as_ref().and_then(|backup| backup.last_at);
+    last_at.is_none().then(|| HealthCode::NoBackup.in_cluster(""))
 }
 
 /// Compares each clock with the median rather than with the observer's clock, so that all members

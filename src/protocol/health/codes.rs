@@ -115,7 +115,8 @@ pub enum HealthCode {
     ConfigurationInvalid,
     RestartPending,
     BackupFailing,
-    NoRecoveryWindow,
+    VerifyFailed,
+    NoBackup,
     ClockSkew,
     ServiceOutdated,
     PostgresOutdated,
@@ -192,7 +193,8 @@ impl HealthCode {
             | Self::ConfigurationInvalid
             | Self::RestartPending
             | Self::BackupFailing
-            | Self::NoRecoveryWindow
+            | Self::VerifyFailed
+            | Self::NoBackup
             | Self::ClockSkew
             | Self::ServiceOutdated
             | Self::PostgresOutdated
@@ -245,14 +247,15 @@ impl HealthCode {
             Self::ConfigurationInvalid => format!("a configuration file is invalid on {who}"),
             Self::RestartPending => format!("parameter changes require a restart of {who}"),
             Self::BackupFailing => format!("backups are failing on {who}"),
-            Self::NoRecoveryWindow => "the backups have not been verified".into(),
+            Self::VerifyFailed => "the last verification of the backups found errors".into(),
+            Self::NoBackup => "there is no backup yet".into(),
             Self::ClockSkew => format!("the clock is out of sync on {who}"),
             Self::ServiceOutdated => format!("{who} {is} running an outdated pg_replica"),
             Self::PostgresOutdated => format!("{who} {is} running outdated binaries"),
             Self::MaintenanceFailing => format!("routine maintenance is failing on {who}"),
             Self::EventLogFailing => format!("{who} cannot write to the event log"),
             Self::Other => format!("a health check added in a newer release is failing on {who}"),
-            Self::BackupWarning => "the backups need attention".into(),
+            Self::BackupWarning => "pgBackRest issued a warning during the last backup".into(),
             Self::BackupsDisabled => "backups are not configured".into(),
             Self::SlotsNotCopied => format!("a failover to {who} would lose a replication slot"),
             Self::CommitsUnconfirmed => {

@@ -109,6 +109,9 @@ fn backups(report: &Report) -> Vec<Finding> {
         if let Some(why) = &backup.problem {
             findings.push(HealthCode::BackupFailing.quoting(report.node, why.clone()));
         }
+        if let Some(verification) = backup.verification.as_ref().filter(|it| !it.is_ok) {
+            findings.push(HealthCode::VerifyFailed.on(report.node, verification.to_string()));
+        }
         for warning in &backup.warnings {
             findings.push(HealthCode::BackupWarning.quoting(report.node, warning.clone()));
         }

@@ -1,6 +1,7 @@
 //! Backups and point-in-time restores with pgBackRest; see `docs/tasks/backup.md`.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod blockers;
 mod plain;
 mod proxy;
 mod random;
@@ -10,15 +11,15 @@ mod resume;
 mod s3;
 mod storage;
 
-use std::thread::sleep;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use harness::tools::PgBackRest;
-use harness::{Builder, CLIENTS, Cluster, Condition, LIMIT, Ledger, eventually, exits_with};
+use harness::{
+    Builder, CLIENTS, Cluster, Condition, LIMIT, Ledger, eventually, exits_with, within,
+};
 use pg_replica_node::api::MemberStatus;
-use pg_replica_protocol::backup::{BackupState, RecoveryWindow};
+use pg_replica_protocol::backup::BackupState;
 use pg_replica_protocol::ids::{UnixTime, millis};
-use rustix::process::{Pid, Signal, kill_process};
 
 use storage::Storage;
 
@@ -62,8 +63,22 @@ fn enable_backups(cluster: &Cluster, storage: &Storage) {
     cluster.sql(CREATE_TABLE);
     let settings = storage.settings.iter().map(|(key, value)| format!("backup.{key}={value}"));
     exits_with(0, cluster.admin_command("config set --restart").args(settings));
-    cluster.wait_for(Condition::BackedUp);
+    await_backup(cluster);
     cluster.wait_for(Condition::Healthy);
+}
+
+/// Waits until the primary is idle and has a backup that pgBackRest would choose for a target in
+/// the present. pgBackRest compares whole seconds.
+#[track_caller]
+fn await_backup(cluster: &Cluster) {
+    eventually(2 * LIMIT, "a backup", || match backup_state(cluster) {
+        BackupState { last_at: Some(at), is_running: false, problem: None, .. }
+            if at.0.abs_diff(now().0) > 1_000 =>
+        {
+            Ok(())
+        }
+        state => Err(format!("{state:?}")),
+    });
 }
 
 const CREATE_TABLE: &str = "create table t (n serial)";
@@ -90,12 +105,12 @@ impl RestorePoint {
 /// Ends the current WAL segment, waits until it is archived, and returns its name.
 fn archive_current_segment(cluster: &Cluster) -> String {
     let primary = cluster.primary();
-    let segment = cluster.psql(primary, "select pg_walfile_name(pg_switch_wal())");
+    let segment = cluster.dba_sql(primary, "select pg_walfile_name(pg_switch_wal())");
     let is_archived = format!(
         "select not exists (select from pg_ls_archive_statusdir() where name = '{segment}.ready') \
          and last_archived_wal >= '{segment}' from pg_stat_archiver"
     );
-    cluster.await_psql(primary, &is_archived, "t");
+    within(LIMIT, "the segment is archived", || cluster.dba_sql(primary, &is_archived) == "t");
     segment
 }
 
@@ -117,51 +132,20 @@ fn backup_state(cluster: &Cluster) -> BackupState {
     primary.and_then(|primary| primary.details.backup).unwrap_or_default()
 }
 
-/// Makes the primary list the whole stanza now, as it does after any change to the settings.
-fn start_survey(cluster: &Cluster) {
-    const SCHEDULES: [&str; 2] = ["01:00", "1:00"];
-    let settings = cluster.try_admin("config show").unwrap_or_default();
-    let other = SCHEDULES[usize::from(settings.contains(SCHEDULES[0]))];
-    let _ = cluster.try_admin(&format!("config set backup.schedule={other}"));
-}
-
-/// Archives all commits so far, and waits until `status` promises that they can be restored.
+/// Waits until the repository has all commits so far, and the current settings and members.
 #[track_caller]
-fn await_window(cluster: &Cluster) -> RecoveryWindow {
-    await_window_within(cluster, 2 * LIMIT)
-}
-
-#[track_caller]
-fn await_window_within(cluster: &Cluster, limit: Duration) -> RecoveryWindow {
-    let since = now();
-    eventually(limit, "the recovery window reaches the present", || {
-        let _ = cluster.try_psql(cluster.primary(), "select txid_current()");
-        let _ = cluster.try_psql(cluster.primary(), "select pg_switch_wal()");
-        // More segments would only give a busy machine more to verify.
-        sleep(Duration::from_secs(1));
-        start_survey(cluster);
-        sleep(Duration::from_secs(2));
-        match backup_state(cluster) {
-            BackupState {
-                recovery_window: Some(window), is_running: false, problem: None, ..
-            } if window.to >= since && window.verified_at >= since => Ok(window),
-            state => {
-                follow_advice(cluster, &state);
-                Err(format!("{state:?}"))
-            }
-        }
-    })
-}
-
-/// The cluster never deletes damaged WAL itself. If it names the command for that, run it (R2).
-fn follow_advice(cluster: &Cluster, state: &BackupState) {
-    let mut quotations = state.problem.iter().flat_map(|problem| problem.reveal().split('`'));
-    if let Some(path) = quotations.find_map(|it| it.strip_prefix("pg_replica pgbackrest repo-rm "))
-    {
-        let primary = cluster.primary();
-        let mut remove = cluster.node("pgbackrest", primary, &[]);
-        remove.args(["repo-rm", path]);
-        cluster.run_on(primary, remove).expect("the suggested command works");
+fn await_repository(cluster: &Cluster, storage: &Storage) {
+    await_backup(cluster);
+    archive_current_segment(cluster);
+    let saved =
+        || Vec::from_iter(storage.find("/pg_replica.json").iter().map(|it| storage.read(it)));
+    // The first change that we see may have been on its way already.
+    for schedule in ["1:00", "01:00"] {
+        let before = saved();
+        eventually(LIMIT, "a setting is changed", || {
+            cluster.try_admin(&format!("config set backup.schedule={schedule}"))
+        });
+        within(2 * LIMIT, "the settings are saved", || saved() != before);
     }
 }
 
@@ -175,24 +159,37 @@ fn await_status(cluster: &Cluster, text: &str) {
     });
 }
 
-/// Freezes the walsenders of the standbys, so that they get none of the following commits.
-fn cut_off_standbys(cluster: &Cluster) {
-    let senders = "select pid from pg_stat_replication where sent_lsn is not null";
-    for pid in cluster.psql(cluster.primary(), senders).lines() {
-        kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::STOP).unwrap();
-    }
+/// Stops a standby, so that it gets none of the following commits.
+fn cut_off_standby(cluster: &mut Cluster) -> usize {
+    let standby = cluster.standbys()[0];
+    cluster.stop(&[standby]);
+    standby
+}
+
+/// Kills the primary, and promotes the standby that was cut off. The other one loses its data.
+fn abandon_timeline(cluster: &mut Cluster, lagging: usize) {
+    let former = cluster.primary();
+    cluster.kill(former);
+    let other = cluster.running_members()[0];
+    cluster.kill(other);
+    std::fs::remove_dir_all(cluster.data_dir(other)).unwrap();
+    cluster.start(&[lagging, other]);
+    promote(cluster, former, lagging);
 }
 
 /// Kills the primary, and promotes a standby however much it lacks.
 fn force_failover(cluster: &mut Cluster) {
     let former = cluster.primary();
     cluster.kill(former);
+    promote(cluster, former, cluster.running_members()[0]);
+}
+
+fn promote(cluster: &Cluster, former: usize, to: usize) {
     eventually(LIMIT, "another primary", || {
         let status = cluster.current_status().ok_or("no status")?;
         if status.members.iter().any(|it| it.is_primary && it.number.0 != former as u64) {
             return Ok(String::new());
         }
-        let to = cluster.running_members()[0];
         cluster.try_admin(&format!("failover --to n{to} --accept-data-loss --yes"))
     });
     cluster.wait_for(Condition::PrimaryOtherThan(former));
@@ -211,6 +208,13 @@ fn replace_member(cluster: &mut Cluster, old: usize) -> String {
     let printed = eventually(LIMIT, "the member is replaced", || cluster.ask(asked, &replace));
     cluster.wait_for(Condition::Healthy);
     printed
+}
+
+/// The labels of the complete backups, oldest first.
+fn labels(storage: &Storage) -> Vec<String> {
+    let manifests = storage.find("/backup.manifest");
+    let complete = manifests.iter().filter_map(|path| path.strip_suffix("/backup.manifest"));
+    complete.filter_map(|directory| directory.rsplit('/').next()).map(Into::into).collect()
 }
 
 /// Runs `pg_replica restore` on the spare host, as the only member of a new cluster.
@@ -232,11 +236,16 @@ fn query_restored(
     query: &str,
 ) -> Result<String, String> {
     restore_on_spare_host(cluster, storage, options)?;
+    Ok(query_spare_host(cluster, query))
+}
+
+/// Starts the restored spare host, runs a query there, and empties that host again.
+fn query_spare_host(cluster: &mut Cluster, query: &str) -> String {
     cluster.spawn(SPARE, cluster.node("run", SPARE, &ALONE));
     let url = cluster.superuser_url(SPARE, "app");
     let rows = eventually(LIMIT, "the copy answers", || cluster.try_psql_at(&url, query));
     cluster.destroy(SPARE);
-    Ok(rows)
+    rows
 }
 
 impl RestorePoint {

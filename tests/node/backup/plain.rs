@@ -1,4 +1,4 @@
-//! Plain pgBackRest, as the reference for our restores and our verification.
+//! Plain pgBackRest, as the reference for our restores.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,25 +34,19 @@ impl<'a> PlainPgBackRest<'a> {
         command
     }
 
-    /// The labels of the backups that `pgbackrest verify` finds to be valid.
-    pub(super) fn valid_backups(&self) -> Result<Vec<String>, String> {
-        let printed = outcome(self.command("verify").args(["--output=text", "--verbose"]))?;
-        let valid = printed.lines().filter_map(|line| line.split_once(", status: valid"));
-        Ok(valid.filter_map(|(start, _)| start.rsplit(' ').next()).map(Into::into).collect())
-    }
-
     /// Restores with these options, and runs a query in the result.
     pub(super) fn query_restored(&self, options: &[&str], query: &str) -> Result<String, String> {
         let home = self.cluster.directory.path("plain");
         let data = format!("{home}/data");
         let _ = fs::remove_dir_all(&data);
         let mut restore = self.command("restore");
-        outcome(restore.args(["--pg1-path", &data, "--target-action=promote"]).args(options))?;
+        outcome(restore.args(["--pg1-path", &data]).args(options))?;
 
         let hba = self.cluster.directory.write("plain.hba", "local all all trust\n");
         let overrides = format!(
             "-k {home} -p 5432 --listen_addresses= --ssl=off --archive_mode=off --hot_standby=off \
-             --hba_file={hba} --primary_conninfo= --synchronous_standby_names="
+             --hba_file={hba} --primary_conninfo= --synchronous_standby_names= \
+             --recovery_target_action=promote"
         );
         let log = format!("{home}/log");
         let pg_ctl = |arguments: &[&str]| {

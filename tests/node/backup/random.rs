@@ -1,13 +1,9 @@
-//! Randomized backup tests for rule R9. A restore to any point in the recovery window shown by
-//! `status` must contain every row that the primary had acknowledged by then, and no later rows.
-//!
-//! Each run also compares us with plain pgBackRest. If it can restore to a point, so must we, with
-//! the same rows. We must not report damage that `pgbackrest verify` cannot find.
+//! Randomized backup tests for rule R9. For the same options, we restore exactly what plain
+//! pgBackRest restores. A restore without a target either has every acknowledged row, or fails.
 //!
 //! * `BACKUP_SEEDS=1..31`: the seeds. Each one selects the members, the settings and the
 //!   faults. The tests run in real time, so it may take several attempts to reproduce a failure.
 
-use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,10 +11,9 @@ use std::thread::{JoinHandle, sleep};
 use std::time::Duration;
 
 use harness::lab::DiskSpeed;
-use harness::{Cluster, Condition, LIMIT, holds_within, option, tools};
+use harness::{Cluster, Condition, LIMIT, eventually, holds_within, option, tools};
 use itertools::Itertools;
 use pg_replica_node::api::MemberStatus;
-use pg_replica_protocol::backup::RecoveryWindow;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::UnixTime;
 use rand::seq::IndexedRandom;
@@ -29,17 +24,25 @@ use tokio_postgres::{Client, NoTls};
 
 use super::plain::PlainPgBackRest;
 use super::{
-    Storage, await_window, await_window_within, backup_state, builder, cut_off_standbys,
-    enable_backups, force_failover, now, query_restored, replace_member, restore_on_same_hosts,
-    stanza_in, start_survey,
+    Storage, abandon_timeline, archive_current_segment, backup_state, builder, cut_off_standby,
+    enable_backups, force_failover, labels, now, query_restored, replace_member,
+    restore_on_same_hosts, stanza_in,
 };
 
 /// Each row points to the newest row that its primary had. A missing row breaks that chain, so a
 /// restored table can be checked without the client's records.
 const CREATE: &str = "create table chain (n bigint primary key, parent bigint)";
-const APPEND: &str = "insert into chain select $1, coalesce(max(n), 0) from chain returning parent";
-const CHAIN: &str = "select parent, n from chain order by n";
-const RESTORES_PER_RUN: usize = 3;
+const APPEND: &str = "insert into chain select $1, coalesce(max(n), 0) from chain";
+const CHAIN: &str = "select parent, n from public.chain order by n";
+const COMPARISONS_PER_RUN: usize = 4;
+/// What an operator might set after an accident, or a vandal before one.
+const HOSTILE_SETTINGS: [&str; 5] = [
+    "default_transaction_read_only=on",
+    "search_path=nowhere",
+    "exit_on_error=on",
+    "idle_in_transaction_session_timeout=1",
+    "log_min_messages=panic",
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 enum Fault {
@@ -52,6 +55,8 @@ enum Fault {
     StandbysStoppedFirst,
     MemberReplaced,
     ClockStep,
+    PassphraseChanged,
+    PostgresDropped,
     RepositoryFull,
     RepositoryUnmounted,
     RepositorySlow,
@@ -60,7 +65,7 @@ enum Fault {
     BackupFileLost,
 }
 
-const FAULTS: [Fault; 15] = [
+const FAULTS: [Fault; 17] = [
     Fault::Backup,
     Fault::Switchover,
     Fault::PrimaryKilled,
@@ -70,6 +75,8 @@ const FAULTS: [Fault; 15] = [
     Fault::StandbysStoppedFirst,
     Fault::MemberReplaced,
     Fault::ClockStep,
+    Fault::PassphraseChanged,
+    Fault::PostgresDropped,
     Fault::RepositoryFull,
     Fault::RepositoryUnmounted,
     Fault::RepositorySlow,
@@ -78,13 +85,11 @@ const FAULTS: [Fault; 15] = [
     Fault::BackupFileLost,
 ];
 
-/// One insert, by the test's own clock.
+/// One insert.
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     n: i64,
-    began: UnixTime,
-    /// When it was acknowledged, and the row's parent; `None` if its outcome is unknown.
-    acknowledged: Option<(UnixTime, i64)>,
+    is_acknowledged: bool,
 }
 
 /// One client that inserts rows through the router until it is stopped.
@@ -131,18 +136,17 @@ async fn write_until(url: &str, should_stop: &AtomicBool) -> Vec<Attempt> {
             continue;
         };
         let n = attempts.len() as i64 + 1;
-        let began = now();
-        let parent = client.query_one(APPEND, &[&n]).await.map(|row| row.get(0));
-        attempts.push(Attempt { n, began, acknowledged: parent.ok().map(|it| (now(), it)) });
-        if attempts[attempts.len() - 1].acknowledged.is_none() {
+        let is_acknowledged = client.execute(APPEND, &[&n]).await.is_ok();
+        attempts.push(Attempt { n, is_acknowledged });
+        if !is_acknowledged {
             session = None;
         }
     }
     attempts
 }
 
-/// R9 for one restored table, as `psql` prints it.
-fn check_rows(attempts: &[Attempt], time: UnixTime, table: &str) -> Result<(), String> {
+/// Checks that a table, as `psql` prints it, has all rows up to the last acknowledged one.
+fn check_rows(attempts: &[Attempt], table: &str) -> Result<(), String> {
     let mut newest = 0;
     for line in table.lines() {
         let (parent, n) = line.split('|').map(|it| it.parse().unwrap()).collect_tuple().unwrap();
@@ -151,21 +155,20 @@ fn check_rows(attempts: &[Attempt], time: UnixTime, table: &str) -> Result<(), S
         }
         newest = n;
     }
-
-    let acknowledged_at = |attempt: &Attempt| attempt.acknowledged.map(|(at, _)| at);
-    let before = attempts.iter().rfind(|it| acknowledged_at(it).is_some_and(|at| at < time));
-    let before = before.map_or(0, |attempt| attempt.n);
-    let begun = attempts.iter().filter(|attempt| attempt.began <= time).count() as i64;
-    // If a lossy failover came next, the primary of that time may already be the successor.
-    let next = attempts.iter().find(|it| it.n > before && it.acknowledged.is_some());
-    let of_successor = next.and_then(|it| it.acknowledged).map(|(_, parent)| parent);
-    if newest > begun {
-        Err(format!("row {newest} is too late: only {begun} rows had been sent"))
-    } else if newest < before && Some(newest) != of_successor {
-        Err(format!("the last row is {newest}, but row {before} had been acknowledged"))
-    } else {
-        Ok(())
+    match attempts.iter().rfind(|attempt| attempt.is_acknowledged) {
+        Some(Attempt { n, .. }) if *n > newest => {
+            Err(format!("the last row is {newest}, but row {n} had been acknowledged"))
+        }
+        _ => Ok(()),
     }
+}
+
+struct Stanza {
+    name: String,
+    /// Empty if the stanza is not encrypted.
+    passphrase: String,
+    /// When faults began and ended. Restores to times near these are the most revealing.
+    moments: Vec<UnixTime>,
 }
 
 struct Run {
@@ -175,11 +178,8 @@ struct Run {
     random: ChaCha8Rng,
     mode: Mode,
     has_witness: bool,
-    /// When each fault began and ended. Restores to times near these are the most revealing.
-    moments: Vec<UnixTime>,
-    /// The lines in which a member has logged a problem with the backups.
-    complaints: BTreeSet<String>,
-    has_truncated_bundle: bool,
+    /// The current stanza is the last one.
+    stanzas: Vec<Stanza>,
 }
 
 impl Run {
@@ -197,9 +197,8 @@ impl Run {
             Some(seaweedfs) => Storage::on_s3(&cluster, &seaweedfs),
             None => Storage::on_shared_disk(&cluster),
         };
-        if random.random() {
-            storage.set(&cluster, "cipher_pass", "passphrase");
-        }
+        let passphrase = if random.random() { "passphrase" } else { "" };
+        storage.set(&cluster, "cipher_pass", passphrase);
         if is_s3 || random.random() {
             storage.set(&cluster, "bundle", "y");
         }
@@ -209,17 +208,14 @@ impl Run {
         }
         cluster.sql(CREATE);
         enable_backups(&cluster, &storage);
-        let (moments, complaints) = Default::default();
-        Some(Self {
-            storage,
-            cluster,
-            random,
-            mode,
-            has_witness,
-            moments,
-            complaints,
-            has_truncated_bundle: false,
-        })
+        let name = stanza_in(&cluster.admin("backup list"));
+        let stanzas = vec![Stanza { name, passphrase: passphrase.into(), moments: vec![now()] }];
+        Some(Self { storage, cluster, random, mode, has_witness, stanzas })
+    }
+
+    /// Runs SQL in a database that no fault drops.
+    fn try_sql(&self, host: usize, sql: &str) -> Result<String, String> {
+        self.cluster.try_psql_at(&self.cluster.superuser_url(host, "app"), sql)
     }
 
     fn draw_faults(&mut self) -> Vec<Fault> {
@@ -254,7 +250,7 @@ impl Run {
     /// Lets the client write for a while, and has that WAL archived if the archive works.
     fn write(&mut self) {
         sleep(Duration::from_millis(self.random.random_range(500..1_500)));
-        let _ = self.cluster.try_psql(self.cluster.primary(), "select pg_switch_wal()");
+        let _ = self.try_sql(self.cluster.primary(), "select pg_switch_wal()");
         sleep(Duration::from_millis(self.random.random_range(300..1_000)));
     }
 
@@ -272,12 +268,13 @@ impl Run {
                 self.freeze(primary);
             }
             Fault::ForcedFailover | Fault::ForcedFailoverAfterBackup => {
-                cut_off_standbys(&self.cluster);
+                let lagging = cut_off_standby(&mut self.cluster);
                 self.write();
                 if fault == Fault::ForcedFailoverAfterBackup {
                     drop(harness::outcome(&mut backup));
                 }
-                self.lose_primary();
+                abandon_timeline(&mut self.cluster, lagging);
+                self.cluster.start(&[primary]);
             }
             Fault::StandbysStoppedFirst => {
                 let members = self.cluster.running_members();
@@ -291,6 +288,11 @@ impl Run {
                 self.write();
                 self.cluster.set_clock(primary, 0);
             }
+            Fault::PassphraseChanged => self.change_passphrase(),
+            Fault::PostgresDropped => {
+                let drop = "drop database postgres with (force)";
+                eventually(LIMIT, "postgres is dropped", || self.try_sql(primary, drop));
+            }
             Fault::RepositoryFull | Fault::RepositoryUnmounted | Fault::RepositorySlow => {
                 self.set_repository_fault(fault, primary, true);
                 let _backup = self.cluster.background("backup", &mut backup);
@@ -300,15 +302,22 @@ impl Run {
             Fault::ConnectionsBreak => {
                 self.storage.set_unreliable(true);
                 drop(harness::outcome(&mut backup));
-                for _ in 0..5 {
-                    self.write();
-                    start_survey(&self.cluster);
-                }
+                (0..3).for_each(|_| self.write());
                 self.storage.set_unreliable(false);
             }
             Fault::WalLost => self.lose_file("/archive/"),
             Fault::BackupFileLost => self.lose_file("/backup/"),
         }
+    }
+
+    fn change_passphrase(&mut self) {
+        eventually(LIMIT, "a new passphrase", || {
+            self.cluster.try_admin("config set backup.cipher_pass=changed")
+        });
+        self.storage.set(&self.cluster, "cipher_pass", "changed");
+        let listed = eventually(2 * LIMIT, "a backup", || self.cluster.try_admin("backup now"));
+        let name = stanza_in(&listed);
+        self.stanzas.push(Stanza { name, passphrase: "changed".into(), moments: Vec::new() });
     }
 
     fn lose_primary(&mut self) {
@@ -344,7 +353,7 @@ impl Run {
         let mut others = self.cluster.running_members();
         others.retain(|member| *member != primary);
         self.cluster.stop(&others);
-        holds_within(LIMIT, || self.cluster.try_psql(primary, "select 1").is_err());
+        holds_within(LIMIT, || self.try_sql(primary, "select 1").is_err());
         self.cluster.stop(&[primary]);
     }
 
@@ -365,88 +374,64 @@ impl Run {
     fn lose_file(&mut self, directory: &str) {
         let mut files = self.storage.find(directory);
         files.retain(|path| path.starts_with(directory) && !path.ends_with(".tmp"));
+        // pgBackRest keeps a copy of each of these, so that one of them can be lost.
+        files.retain(|path| !path.ends_with(".copy"));
         let file = files.choose(&mut self.random).unwrap();
         eprintln!("    {file}");
         if self.random.random() {
             self.storage.delete(file);
         } else {
             self.storage.damage(file);
-            self.has_truncated_bundle |= file.contains("/bundle/");
         }
     }
 
-    /// A time inside the window, usually near a fault.
-    fn draw_time(&mut self, window: &RecoveryWindow) -> UnixTime {
-        let is_inside = |time: &UnixTime| {
-            (window.from..=window.to).contains(time)
-                && !window.gaps.iter().any(|(from, to)| from < time && time < to)
-        };
-        let draws = std::iter::repeat_with(|| match self.random.random_range(0..3) {
-            0 => UnixTime(self.random.random_range(window.from.0..=window.to.0)),
-            _ => {
-                let moment = self.moments.choose(&mut self.random).unwrap();
-                UnixTime(moment.0 - 2_000 + self.random.random_range(0..4_000))
-            }
-        });
-        draws.take(10_000).find(is_inside).unwrap_or(window.to)
-    }
-
-    fn check_restore(&mut self, attempts: &[Attempt], time: UnixTime, options: &[&str]) {
-        let table = query_restored(&mut self.cluster, &self.storage, options, CHAIN);
-        let checked = table.and_then(|table| check_rows(attempts, time, &table));
-        checked.unwrap_or_else(|why| panic!("R9 is broken by a restore to {time}: {why}"));
-    }
-
-    fn collect_complaints(&mut self) {
-        for member in self.cluster.running_members() {
-            let log = self.cluster.log(member);
-            let lines = log.lines().filter(|line| line.contains("WARN backups"));
-            self.complaints.extend(lines.map(|line| format!("{line} (n{member})")));
+    /// Draws a stanza, and options for `pgbackrest restore`.
+    fn draw_restore(&mut self) -> (String, Vec<String>) {
+        let stanza = self.stanzas.choose(&mut self.random).unwrap();
+        self.storage.set(&self.cluster, "cipher_pass", &stanza.passphrase);
+        let mut options = Vec::new();
+        if self.random.random_ratio(3, 4) {
+            let moment = stanza.moments.choose(&mut self.random).unwrap();
+            let time = UnixTime(moment.0 + self.random.random_range(0..2_000));
+            options.extend(["--type=time".into(), format!("--target={time}")]);
         }
+        if self.random.random_ratio(1, 4) {
+            options.push("--target-timeline=current".into());
+        }
+        if self.random.random_ratio(1, 4) {
+            let in_stanza = |label: &String| {
+                !self.storage.find(&format!("/{}/{label}/backup.manifest", stanza.name)).is_empty()
+            };
+            let labels = labels(&self.storage).into_iter().filter(in_stanza).collect_vec();
+            options.extend(labels.choose(&mut self.random).map(|it| format!("--set={it}")));
+        }
+        (stanza.name.clone(), options)
     }
 
-    /// Every backup that was reported as damaged must really be so, or depend on one that is.
-    fn check_damage_reports(&self, stanza: &str, faults: &[Fault]) {
-        let reports = self.complaints.iter().filter(|line| line.contains("damaged"));
-        if faults.iter().all(|fault| *fault < Fault::WalLost) {
-            // A backup that spans an unmount writes some of its files to the wrong disk.
-            let may_damage_backup = faults.contains(&Fault::RepositoryUnmounted);
-            let impossible = reports.clone().find(|it| !may_damage_backup || it.contains("WAL"));
-            assert_eq!(impossible, None, "no such file was damaged");
-        }
-        // The verification fails if the first WAL segment is damaged.
-        let plain = PlainPgBackRest::new(&self.cluster, &self.storage, stanza);
-        let mut valid = plain.valid_backups().unwrap_or_default();
-        // `verify` falls back to the manifest's copy, but the next backup drops such a backup.
-        valid.retain(|label| self.storage.find(&format!("/{label}/backup.manifest")).len() == 2);
-        let all = self.storage.find("/backup.manifest.copy");
-        let all = all.iter().filter_map(|path| path.rsplit('/').nth(1)).collect_vec();
-        for label in &valid {
-            let full = label.split('_').next().unwrap();
-            let mut chain = all.iter().filter(|it| it.starts_with(full) && **it < label.as_str());
-            let is_sound = valid.iter().any(|it| it == full)
-                && chain.all(|it| valid.iter().any(|ok| ok == it));
-            let report = reports.clone().find(|it| it.contains(&format!("{label} is damaged")));
-            assert!(!is_sound || report.is_none(), "pgBackRest finds no damage, but {report:?}");
-        }
-    }
-
-    /// Compares a restore with that of plain pgBackRest, which has a healthy network.
-    fn compare_restores(&mut self, attempts: &[Attempt], stanza: &str, timeline: &str) {
-        let moment = self.moments.choose(&mut self.random).unwrap();
-        let time = UnixTime(moment.0 + self.random.random_range(0..2_000));
-        let target = time.to_string();
-        let plain = PlainPgBackRest::new(&self.cluster, &self.storage, stanza);
-        let options = ["--type=time", "--target", &target, "--target-timeline", timeline];
+    fn compare_with_plain_pgbackrest(&mut self) {
+        let (stanza, options) = self.draw_restore();
+        let options = options.iter().map(String::as_str).collect_vec();
+        let plain = PlainPgBackRest::new(&self.cluster, &self.storage, &stanza);
         let expected = plain.query_restored(&options, CHAIN);
-        let checked = expected.clone().and_then(|table| check_rows(attempts, time, &table));
-        eprintln!("  plain pgBackRest to {time}: {checked:?}");
-        if checked.is_ok() {
-            let options = ["--target-time", &target, "--target-timeline", timeline];
-            self.storage.set_unreliable(true);
-            let table = query_restored(&mut self.cluster, &self.storage, &options, CHAIN);
-            self.storage.set_unreliable(false);
-            assert_eq!(table, expected, "we did worse than plain pgBackRest");
+        let own = [&["--stanza", &stanza, "--accept-data-loss", "--"], &options[..]].concat();
+        let table = query_restored(&mut self.cluster, &self.storage, &own, CHAIN);
+        let rows =
+            |table: &Result<String, String>| table.as_ref().ok().map(|it| it.lines().count());
+        eprintln!("  {options:?}: {:?} rows", rows(&expected));
+        assert!(
+            table.as_ref().ok() == expected.as_ref().ok(),
+            "plain pgBackRest has {:?} rows, but we have {:?}\n{}",
+            rows(&expected),
+            rows(&table),
+            table.as_ref().err().or(expected.as_ref().err()).cloned().unwrap_or_default()
+        );
+    }
+
+    fn check_restore_to_end(&mut self, attempts: &[Attempt], may_fail: bool) {
+        let options = ["--stanza", &self.stanzas[self.stanzas.len() - 1].name];
+        match query_restored(&mut self.cluster, &self.storage, &options, CHAIN) {
+            Ok(table) => check_rows(attempts, &table).unwrap(),
+            Err(printed) => assert!(may_fail, "{printed}"),
         }
     }
 
@@ -460,13 +445,30 @@ impl Run {
     }
 
     fn check_restore_on_same_hosts(&mut self, attempts: &[Attempt], members: &[MemberStatus]) {
-        let time = now();
-        restore_on_same_hosts(&mut self.cluster, members, &["--from", &self.storage.file]);
-        check_rows(attempts, time, &self.cluster.sql(CHAIN)).unwrap();
+        let stanza = &self.stanzas[self.stanzas.len() - 1].name;
+        let options = ["--from", &self.storage.file, "--stanza", stanza];
+        restore_on_same_hosts(&mut self.cluster, members, &options);
+        check_rows(attempts, &self.cluster.sql(CHAIN)).unwrap();
         let tags = |members: &[MemberStatus]| {
             members.iter().map(|it| (it.priority, it.no_failover, it.tags)).collect_vec()
         };
         assert_eq!(tags(&self.cluster.current_status().unwrap().members), tags(members));
+        self.cluster.stop(&self.cluster.running_members());
+    }
+
+    fn note_moment(&mut self) {
+        self.stanzas.last_mut().unwrap().moments.push(now());
+    }
+
+    fn set_hostile_settings(&mut self) {
+        for setting in HOSTILE_SETTINGS.choose_multiple(&mut self.random, 3) {
+            eprintln!("  {setting}");
+            // The cluster may refuse a setting.
+            drop(self.cluster.try_admin(&format!("config set parameters.{setting}")));
+        }
+        if self.random.random() {
+            drop(self.cluster.try_admin("backup now"));
+        }
     }
 
     fn run(&mut self, seed: u64) {
@@ -476,47 +478,48 @@ impl Run {
         for &fault in &faults {
             self.write();
             eprintln!("  {}: {fault:?}", now());
-            self.moments.push(now());
+            self.note_moment();
             self.inject(fault);
-            self.moments.push(now());
+            self.note_moment();
             self.cluster.wait_for(Condition::Healthy);
-            self.collect_complaints();
         }
         self.write();
 
         let members = self.tag_a_member();
-        let window = if self.has_truncated_bundle && self.storage.is_s3() {
-            eprintln!("  known issue: confirming that a bundle is truncated takes minutes");
-            await_window_within(&self.cluster, 10 * LIMIT)
-        } else {
-            await_window(&self.cluster)
-        };
-        eprintln!("  {window} {:?}", backup_state(&self.cluster).warnings);
-        self.collect_complaints();
-        self.complaints.iter().for_each(|line| eprintln!("  {line}"));
-        let stanza = stanza_in(&self.cluster.admin("backup list"));
-        let timeline =
-            "select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int";
-        let timeline = self.cluster.psql(self.cluster.primary(), timeline);
+        archive_current_segment(&self.cluster);
+        let is_damaged =
+            faults.iter().any(|it| *it >= Fault::WalLost || *it == Fault::RepositoryUnmounted);
+        // A failover may have abandoned the newest backup, and then another one follows.
+        let has_settled = holds_within(4 * LIMIT, || {
+            let state = backup_state(&self.cluster);
+            state.last_at.is_some() && !state.is_running && (is_damaged || state.problem.is_none())
+        });
+        assert!(has_settled || is_damaged, "{:?}", backup_state(&self.cluster));
+        let is_hostile = self.random.random_ratio(1, 3);
+        if is_hostile {
+            self.set_hostile_settings();
+        }
         // The manual stops the cluster before it restores on the same hosts.
         self.stop_standbys_first();
         self.cluster.kill(harness::CLIENTS);
         let attempts = writer.finish();
-        self.check_damage_reports(&stanza, &faults);
-        if self.random.random() {
-            self.storage.rewrite_all_files(&self.cluster);
-        }
 
-        let mut times = vec![window.from];
-        times.resize_with(RESTORES_PER_RUN, || self.draw_time(&window));
-        for time in times {
-            self.check_restore(&attempts, time, &["--target-time", &time.to_string()]);
+        if is_damaged || is_hostile {
+            self.check_restore_to_end(&attempts, is_damaged);
+        } else {
+            self.check_restore_on_same_hosts(&attempts, &members);
         }
-        // After a clock step, the result of plain pgBackRest depends on the backup that it picks.
-        if !faults.contains(&Fault::ClockStep) {
-            (0..2).for_each(|_| self.compare_restores(&attempts, &stanza, &timeline));
+        // Plain pgBackRest does not know about the last, incomplete segment of a stopped primary.
+        self.storage.find(".tail").iter().for_each(|path| self.storage.delete(path));
+        let files = self.storage.find("/archive/");
+        for file in files.iter().filter(|path| path.contains("/pg_replica.")) {
+            match self.random.random_range(0..4) {
+                0 => self.storage.damage(file),
+                1 => self.storage.delete(file),
+                _ => {}
+            }
         }
-        self.check_restore_on_same_hosts(&attempts, &members);
+        (0..COMPARISONS_PER_RUN).for_each(|_| self.compare_with_plain_pgbackrest());
     }
 }
 
@@ -537,26 +540,20 @@ fn run_seeds(is_s3: bool) {
 
 #[test]
 #[ignore = "release check"]
-fn the_recovery_window_is_true_on_a_shared_disk() {
+fn a_restore_equals_that_of_plain_pgbackrest_on_a_shared_disk() {
     run_seeds(false);
 }
 
 #[test]
 #[ignore = "release check"]
-fn the_recovery_window_is_true_on_s3() {
+fn a_restore_equals_that_of_plain_pgbackrest_on_s3() {
     run_seeds(true);
 }
 
 #[test]
-fn the_rule_notices_missing_late_and_inconsistent_rows() {
-    let attempt = |n: i64| {
-        let at = n.cast_unsigned() * 10;
-        Attempt { n, began: UnixTime(at), acknowledged: Some((UnixTime(at + 2), n - 1)) }
-    };
-    let attempts = [1, 2, 3].map(attempt);
-    let check = |table| check_rows(&attempts, UnixTime(25), table);
-    assert_eq!(check("0|1\n1|2"), Ok(()));
-    assert!(check("0|1").unwrap_err().contains("had been acknowledged"));
-    assert!(check("0|1\n1|2\n2|3").unwrap_err().contains("too late"));
-    assert!(check("1|2").unwrap_err().contains("follows 0"));
+fn the_rule_notices_missing_and_inconsistent_rows() {
+    let attempts = [1, 2, 3].map(|n| Attempt { n, is_acknowledged: n < 3 });
+    assert_eq!(check_rows(&attempts, "0|1\n1|2"), Ok(()));
+    assert!(check_rows(&attempts, "0|1").unwrap_err().contains("had been acknowledged"));
+    assert!(check_rows(&attempts, "1|2").unwrap_err().contains("follows 0"));
 }

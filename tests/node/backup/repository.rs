@@ -1,29 +1,21 @@
-//! When the backup repository is damaged, `status` reports the problem and the cluster repairs what
-//! it can.
+//! The primary archives, backs up, expires and verifies, and `status` reports what has happened.
 
 use std::fs;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::FileExt;
 use std::thread::sleep;
 use std::time::Duration;
 
-use harness::{Cluster, Condition, LIMIT, assert_contains, eventually, within};
+use harness::{Cluster, Condition, LIMIT, assert_contains, eventually, give_to_nodes, within};
 use pg_replica_protocol::control::Mode;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
-    CONTENT, INSERT, RestorePoint, Storage, archive_current_segment, await_status, await_window,
-    backup_state, builder, cluster_with_a_backup, cut_off_standbys, enable_backups, force_failover,
-    now, query_restored, replace_member, start_survey, with_a_backup,
+    CONTENT, INSERT, RestorePoint, Storage, abandon_timeline, archive_current_segment,
+    await_backup, await_status, backup_state, builder, cluster_with_a_backup, cut_off_standby,
+    enable_backups, labels, query_restored, replace_member, stanza_in, with_a_backup,
 };
 
 const DAY: i64 = 24 * 3_600;
-
-/// The labels of the complete backups, oldest first.
-fn labels(storage: &Storage) -> Vec<String> {
-    let manifests = storage.find("/backup.manifest");
-    let complete = manifests.iter().filter_map(|path| path.strip_suffix("/backup.manifest"));
-    complete.filter_map(|directory| directory.rsplit('/').next()).map(Into::into).collect()
-}
 
 fn set_all_clocks(cluster: &Cluster, seconds_ahead: i64) {
     (1..=3).for_each(|host| cluster.set_clock(host, seconds_ahead));
@@ -66,14 +58,15 @@ fn a_primary_that_loses_its_mount_keeps_its_wal_for_the_real_repository() {
     cluster.unmount_shared_disk(primary);
     let refused = cluster.try_admin("backup now").unwrap_err();
     assert_contains(&refused, "remount the repository");
-    assert_contains(&cluster.admin("status"), "NO VERIFIED RECOVERY WINDOW");
+    assert_contains(&cluster.admin("status"), "BACKUP_FAILING");
     let point = RestorePoint::mark(&cluster);
     cluster.psql(primary, "select pg_switch_wal()");
     assert_eq!(fs::read_dir(cluster.path(primary, "mount-point")).unwrap().count(), 0);
 
     cluster.remount_shared_disk(primary);
 
-    assert_eq!(await_window(&cluster).gaps, []);
+    cluster.sql(INSERT);
+    archive_current_segment(&cluster);
     point.assert_restorable(&mut cluster, &storage);
 }
 
@@ -109,16 +102,16 @@ fn a_new_backup_follows_when_a_failover_abandons_the_timeline_of_the_last_one() 
     else {
         return;
     };
-    cut_off_standbys(&cluster);
+    let lagging = cut_off_standby(&mut cluster);
     cluster.sql(INSERT);
     cluster.admin("backup now");
 
-    force_failover(&mut cluster);
+    abandon_timeline(&mut cluster, lagging);
     cluster.psql(cluster.primary(), "select pg_switch_wal()");
     within(LIMIT, "a third backup", || labels(&storage).len() == 3);
 
     cluster.sql(INSERT);
-    await_window(&cluster);
+    archive_current_segment(&cluster);
     let content = cluster.sql(CONTENT);
     assert_latest_is_restorable(&mut cluster, &storage, &content);
 }
@@ -140,7 +133,7 @@ fn the_last_commits_are_archived_even_if_the_standbys_stop_first() {
     cluster.start(&[1, 2, 3]);
     cluster.wait_for(Condition::Healthy);
     let point = RestorePoint::mark(&cluster);
-    await_window(&cluster);
+    archive_current_segment(&cluster);
     point.assert_restorable(&mut cluster, &storage);
 }
 
@@ -160,17 +153,10 @@ end $$";
 fn a_commit_that_ends_in_an_unarchived_segment_is_not_overlooked() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.admin("config set parameters.archive_timeout=1h parameters.autovacuum=off");
-    await_window(&cluster);
+    archive_current_segment(&cluster);
     let primary = cluster.primary();
     cluster.dba_sql(primary, COMMIT_ACROSS_SEGMENTS);
-    let committed_at = now();
     let content = cluster.sql(CONTENT);
-
-    let window = eventually(2 * LIMIT, "a check well after the commit", || {
-        let window = backup_state(&cluster).recovery_window;
-        window.filter(|it| it.verified_at.0 > committed_at.0 + 5_000).ok_or("no such check")
-    });
-    assert!(window.to < committed_at, "{window}, but the commit of {committed_at} is not archived");
 
     cluster.stop(&cluster.standbys());
     within(LIMIT, "the primary is fenced", || cluster.try_psql(primary, "select 1").is_err());
@@ -195,7 +181,8 @@ fn a_passphrase_in_the_environment_encrypts_the_backups() {
     let info = fs::read(cluster.directory.path(&format!("shared{info}"))).unwrap();
     assert!(info.starts_with(b"Salted__"), "the stanza is not encrypted");
     let point = RestorePoint::mark(&cluster);
-    assert!(await_window(&cluster).is_encrypted);
+    assert_eq!(backup_state(&cluster).is_encrypted, Some(true));
+    archive_current_segment(&cluster);
     point.assert_restorable(&mut cluster, &storage);
 }
 
@@ -217,7 +204,7 @@ fn disabling_backups_or_their_encryption_needs_a_confirmation_and_shows_in_statu
     assert_contains(&cluster.try_admin(&apply).unwrap_err(), "disables backup encryption");
     let disable = "config set backup.repository=";
     assert_contains(&cluster.try_admin(disable).unwrap_err(), "disables backups");
-    assert!(await_window(&cluster).is_encrypted);
+    await_status(&cluster, "backups: encrypted");
 
     cluster.admin(&format!("{apply} --yes"));
     await_status(&cluster, "not encrypted");
@@ -225,27 +212,49 @@ fn disabling_backups_or_their_encryption_needs_a_confirmation_and_shows_in_statu
 
 #[test]
 #[ignore = "release check"]
-fn damaged_wal_and_damaged_backups_are_reported_and_replaced() {
-    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
-    let before = RestorePoint::mark(&cluster);
-    archive_current_segment(&cluster);
-    cluster.sql(INSERT);
-    let segment = archive_current_segment(&cluster);
-    await_window(&cluster);
+fn status_reports_the_last_verification_until_the_damaged_backup_is_gone() {
+    let Some((cluster, storage)) = cluster_with_a_backup() else { return };
+    await_status(&cluster, "pgbackrest verify found no errors");
+    let damaged = labels(&storage).pop().unwrap();
+    storage.damage(&storage.find(&format!("{damaged}/pg_data/global/pg_control"))[0]);
 
-    storage.damage(&storage.find(&segment)[0]);
-    assert_eq!(await_window(&cluster).gaps.len(), 1);
-    assert_contains(&cluster.admin("status --json"), "is missing or damaged");
+    assert_contains(&cluster.try_admin("backup now --full").unwrap_err(), "found errors");
+    let verification = backup_state(&cluster).verification;
+    cluster.admin("switchover --yes");
+    within(LIMIT, "the new primary knows it", || {
+        backup_state(&cluster).verification == verification
+    });
+    await_status(&cluster, "VERIFY_FAILED");
+    let primary = cluster.primary();
+    assert!(cluster.metric(primary, "pg_replica_last_verify_ok") < 1.0);
 
-    let newest = labels(&storage).pop().unwrap();
-    storage.damage(&storage.find(&format!("{newest}/pg_data/global/pg_control"))[0]);
-    let after = RestorePoint::mark(&cluster);
-    await_window(&cluster);
-    assert_contains(&cluster.admin("backup list"), "damaged");
-    assert!(labels(&storage).pop().unwrap().ends_with('F'));
-    before.assert_restorable(&mut cluster, &storage);
-    let refused = query_restored(&mut cluster, &storage, &["--target-time", &after.time], CONTENT);
-    assert_contains(&refused.unwrap_err(), "was found to be damaged");
+    let mut expire = cluster.node("pgbackrest", primary, &[]);
+    expire.args(["expire", &format!("--set={damaged}")]);
+    cluster.run_on(primary, expire).unwrap();
+    assert_contains(&cluster.admin("backup now"), "pgbackrest verify found no errors");
+}
+
+#[test]
+#[ignore = "release check"]
+fn backups_start_although_stanza_create_was_interrupted() {
+    let Some((cluster, storage)) = cluster_with_a_backup() else { return };
+    let info = storage.read(&storage.find("/archive.info")[0]);
+    // pgBackRest writes these files one after the other.
+    for file in ["archive.info.pgbackrest.tmp", "archive.info"] {
+        let repository = cluster.directory.path(&format!("shared/{file}"));
+        let current = stanza_in(&cluster.admin("backup list"));
+        let number = u32::from_str_radix(current.trim_start_matches("c-"), 16).unwrap();
+        // The number advances with each change of the settings.
+        let next = format!("c-{:08x}", number.wrapping_add(1));
+        fs::create_dir_all(format!("{repository}/archive/{next}")).unwrap();
+        fs::write(format!("{repository}/archive/{next}/{file}"), &info).unwrap();
+        give_to_nodes(repository.as_ref());
+
+        cluster.admin(&format!("config set backup.repository={repository}"));
+
+        let listed = eventually(LIMIT, "a backup", || cluster.try_admin("backup now"));
+        assert_eq!(stanza_in(&listed), next);
+    }
 }
 
 #[test]
@@ -262,68 +271,7 @@ fn backups_continue_while_a_damaged_first_segment_makes_the_verification_fail() 
     set_all_clocks(&cluster, DAY);
     within(2 * LIMIT, "the next day's backup", || labels(&storage).len() > before);
 
-    assert_contains(&refused, &format!("repo-rm {}", first.trim_start_matches('/')));
-    await_window(&cluster);
-}
-
-#[test]
-#[ignore = "release check"]
-fn an_incremental_backup_does_not_count_if_its_full_backup_has_lost_a_bundle() {
-    let Some(mut cluster) = builder().and_then(|builder| builder.start()) else { return };
-    let mut storage = Storage::on_shared_disk(&cluster);
-    storage.set(&cluster, "bundle", "y");
-    enable_backups(&cluster, &storage);
-    cluster.sql(INSERT);
-    let content = cluster.sql(CONTENT);
-    cluster.admin("backup now");
-
-    storage.delete(&storage.find("F/bundle/1")[0]);
-
-    await_window(&cluster);
-    assert_latest_is_restorable(&mut cluster, &storage, &content);
-}
-
-#[test]
-#[ignore = "release check"]
-fn no_backup_builds_on_a_damaged_one_and_the_operator_can_overrule_our_records() {
-    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
-    let full = labels(&storage).pop().unwrap();
-    cluster.admin("backup now");
-    let file = storage.find(&format!("{full}/pg_data/PG_VERSION")).remove(0);
-    let path = cluster.directory.path(&format!("shared{file}"));
-    let intact = fs::read(&path).unwrap();
-    storage.damage(&file);
-
-    let listed = cluster.admin("backup now");
-
-    assert!(labels(&storage).pop().unwrap().ends_with('F'), "{listed}");
-    assert_eq!(listed.lines().filter(|line| line.ends_with("damaged")).count(), 2, "{listed}");
-    let content = cluster.sql(CONTENT);
-    cluster.stop(&[1, 2, 3]);
-    fs::write(path, intact).unwrap();
-    assert_eq!(query_restored(&mut cluster, &storage, &["--backup", &full], CONTENT), Ok(content));
-}
-
-#[test]
-#[ignore = "release check"]
-fn a_segment_that_cannot_be_read_is_not_reported_as_damaged() {
-    let Some((cluster, storage)) = cluster_with_a_backup() else { return };
-    cluster.sql(INSERT);
-    let file = storage.find(&archive_current_segment(&cluster)).remove(0);
-    let set_mode = |mode| {
-        let path = cluster.directory.path(&format!("shared{file}"));
-        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
-    };
-    set_mode(0);
-    start_survey(&cluster);
-    await_status(&cluster, "could not read");
-    assert!(!cluster.admin("status").contains("damaged"));
-
-    set_mode(0o640);
-
-    assert_eq!(await_window(&cluster).gaps, []);
-    assert_eq!(backup_state(&cluster).warnings, []);
-    assert_eq!(labels(&storage).len(), 1);
+    assert_contains(&refused, "verif");
 }
 
 #[test]
@@ -348,23 +296,6 @@ fn a_backup_waits_for_the_archiver_and_any_pgbackrest_option_can_be_set() {
     let refused = cluster.try_admin("backup now");
     kill_process(archiver, Signal::CONT).unwrap();
     assert_contains(&refused.unwrap_err(), "raise backup.archive_timeout");
-}
-
-#[test]
-#[ignore = "release check"]
-fn a_new_backup_follows_when_archiving_was_overridden() {
-    let Some((cluster, storage)) = cluster_with_a_backup() else { return };
-    let primary = cluster.primary();
-    let is_lost = || {
-        cluster.psql(primary, "alter system set archive_command = true");
-        cluster.psql(primary, "select pg_reload_conf()");
-        cluster.sql(INSERT);
-        storage.find(&archive_current_segment(&cluster)).is_empty()
-    };
-    // The node removes the override again, sometimes before it has had any effect.
-    within(LIMIT, "a segment is not archived", is_lost);
-
-    within(2 * LIMIT, "another backup", || labels(&storage).len() > 1);
 }
 
 #[test]
@@ -404,7 +335,7 @@ fn lowering_the_retention_frees_a_full_repository() {
 
     within(LIMIT, "the oldest backup expires", || !labels(&storage).contains(&before[0]));
     assert!(labels(&storage).starts_with(&before[1..]));
-    await_window(&cluster);
+    await_backup(&cluster);
     let mut info = cluster.node("pgbackrest", cluster.primary(), &[]);
     info.arg("info");
     assert_contains(&cluster.run_on(cluster.primary(), info).unwrap(), &before[1]);

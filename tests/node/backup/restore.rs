@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Write;
+use std::process::Command;
 
 use harness::{
     CLIENTS, Cluster, Condition, LIMIT, assert_contains, eventually, exits_with, give_to_nodes,
@@ -9,12 +10,12 @@ use harness::{
 };
 use pg_replica_protocol::control::Mode;
 
-use super::resume::{restore_until_stuck, set_readable};
+use super::resume::{restore_until_stuck, set_readable, spawn_restore};
 use super::{
-    ALONE, CONTENT, INSERT, RestorePoint, SPARE, Storage, archive_current_segment, await_status,
-    await_window, builder, cluster_with_a_backup, cut_off_standbys, force_failover,
-    lose_all_hosts_and_restore, query_restored, replace_member, restore_on_spare_host, stanza_in,
-    with_a_backup,
+    CONTENT, INSERT, RestorePoint, SPARE, Storage, abandon_timeline, archive_current_segment,
+    await_repository, await_status, builder, cluster_with_a_backup, cut_off_standby, labels,
+    lose_all_hosts_and_restore, query_restored, query_spare_host, replace_member,
+    restore_on_spare_host, stanza_in, with_a_backup,
 };
 
 const RULE: &str = "host all intruder all trust";
@@ -67,7 +68,7 @@ fn rotate_authority(cluster: &mut Cluster) {
 }
 
 /// Creates a tablespace with a table, and waits until the repository knows of it.
-fn add_tablespace(cluster: &Cluster) {
+fn add_tablespace(cluster: &Cluster, storage: &Storage) {
     for host in 1..=SPARE {
         cluster.directory.create(&format!("n{host}/mnt/fast"));
     }
@@ -75,79 +76,58 @@ fn add_tablespace(cluster: &Cluster) {
     cluster.psql(primary, "create tablespace fast location '/mnt/fast'");
     let table = "create table big tablespace fast as select generate_series(1, 500000)";
     cluster.dba_sql(primary, table);
-    await_window(cluster);
+    await_repository(cluster, storage);
 }
 
 #[test]
 #[ignore = "release check"]
-fn a_restore_falls_back_to_an_older_backup() {
-    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
-    cluster.sql(INSERT);
-    cluster.admin("backup now --full");
-    let point = RestorePoint::mark(&cluster);
-    archive_current_segment(&cluster);
-    clear_hosts(&mut cluster);
-
-    // Neither the size nor the time of the file shows this damage.
-    let control_file = storage.find("/global/pg_control").pop().unwrap();
-    let control_file = cluster.directory.path(&format!("shared{control_file}"));
-    let metadata = fs::metadata(&control_file).unwrap();
-    fs::write(&control_file, vec![0; metadata.len() as usize]).unwrap();
-    fs::File::open(&control_file).unwrap().set_modified(metadata.modified().unwrap()).unwrap();
-    let checked = restore_on_spare_host(&cluster, &storage, &["--check"]).unwrap();
-    assert_contains(&checked, "is damaged");
-    point.assert_restorable(&mut cluster, &storage);
-
-    fs::remove_file(control_file).unwrap();
-    point.assert_restorable(&mut cluster, &storage);
-}
-
-#[test]
-#[ignore = "release check"]
-fn a_restore_follows_the_timeline_that_was_current_at_the_target_time() {
+fn a_restore_follows_the_newest_timeline_unless_the_operator_chooses_another() {
     let Some((mut cluster, storage)) = builder().and_then(|it| with_a_backup(it.mode(Mode::Async)))
     else {
         return;
     };
-    cut_off_standbys(&cluster);
+    let lagging = cut_off_standby(&mut cluster);
     let abandoned = RestorePoint::mark(&cluster);
     archive_current_segment(&cluster);
-    let lost = RestorePoint::mark(&cluster);
-    force_failover(&mut cluster);
+    let timeline = "select timeline_id from pg_control_checkpoint()";
+    let timeline = cluster.psql(cluster.primary(), timeline);
+    abandon_timeline(&mut cluster, lagging);
     let current = RestorePoint::mark(&cluster);
-    await_window(&cluster);
+    await_repository(&cluster, &storage);
 
-    abandoned.assert_restorable(&mut cluster, &storage);
     current.assert_restorable(&mut cluster, &storage);
-    let refused = restore_on_spare_host(&cluster, &storage, &["--target-time", &lost.time]);
-    assert_contains(&refused.unwrap_err(), "a failover may have lost commits");
+    let options = ["--target-time", &abandoned.time, "--target-timeline", &timeline];
+    let printed = restore_on_spare_host(&cluster, &storage, &options).unwrap();
+    assert_contains(&printed, &format!("Restored backup {} up to", labels(&storage)[0]));
+    assert_contains(&printed, &format!("on timeline {timeline}; the last replayed commit was at"));
+    assert_eq!(query_spare_host(&mut cluster, CONTENT), abandoned.content);
 }
 
+/// PostgreSQL then records a timeline that ends before it begins.
 #[test]
 #[ignore = "release check"]
-fn a_clock_that_was_wrong_for_a_moment_does_not_end_a_restore_early() {
-    let Some((mut cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks()))
-    else {
-        return;
-    };
-    let primary = cluster.primary();
-    let mut points = vec![RestorePoint::mark(&cluster)];
-    let mut during = Vec::new();
-    for seconds_ahead in [3_600, -3_600] {
-        cluster.set_clock(primary, seconds_ahead);
-        cluster.sql(INSERT);
-        during.push(super::now().to_string());
-        cluster.sql(INSERT);
-        cluster.set_clock(primary, 0);
-        points.push(RestorePoint::mark(&cluster));
-    }
+fn a_cluster_that_was_restored_to_a_time_before_a_switchover_can_fail_over() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let point = RestorePoint::mark(&cluster);
     archive_current_segment(&cluster);
+    cluster.admin("switchover --yes");
+    cluster.sql(INSERT);
+    archive_current_segment(&cluster);
+    let options = ["--from", &storage.file, "--target-time", &point.time];
+    lose_all_hosts_and_restore(&mut cluster, &options);
+    cluster.wait_for(Condition::Healthy);
 
-    points.iter().for_each(|point| point.assert_restorable(&mut cluster, &storage));
-    for time in during {
-        let refused = restore_on_spare_host(&cluster, &storage, &["--target-time", &time]);
-        assert_contains(&refused.unwrap_err(), "clock was wrong");
-    }
+    let former = cluster.primary();
+    cluster.kill(former);
+    cluster.wait_for(Condition::PrimaryOtherThan(former));
+    cluster.start(&[former]);
+
+    cluster.wait_for(Condition::Healthy);
+    assert!(!cluster.log(former).contains("taking a base backup"));
+    assert_eq!(cluster.dba_sql(former, CONTENT), point.content);
+    let stanza = stanza_in(&cluster.admin("backup now"));
+    let restored = query_restored(&mut cluster, &storage, &["--stanza", &stanza], CONTENT);
+    assert_eq!(restored, Ok(point.content));
 }
 
 #[test]
@@ -167,52 +147,50 @@ fn a_restore_accepts_a_restore_point_an_lsn_a_label_and_a_timeline() {
     cluster.admin("backup now");
 
     for options in [
-        &["--target-name", "before"][..],
+        &["--target-name", "before", "--backup", label][..],
         &["--target-lsn", &lsn, "--backup", label],
-        &["--target-timeline", &timeline],
+        &["--target-timeline", &timeline, "--backup", label, "--accept-data-loss"],
+        &["--", "--type=name", "--target=before", &format!("--set={label}"), "--process-max=2"],
     ] {
         let restored = query_restored(&mut cluster, &storage, options, CONTENT);
         assert_eq!(restored.as_ref(), Ok(&content), "{options:?}");
     }
     for (options, refusal) in [
-        (["--target-name", "never"], "was not found in the archive"),
-        (["--backup", "20000101-000000F"], "000000F\" does not exist"),
+        (["--target-name", "never"], "before configured recovery target"),
+        (["--backup", "20000101-000000F"], "20000101-000000F"),
         (["--target-timeline", "99"], "timeline 99"),
-        (["--target-time", "2020-01-01 00:00Z"], "oldest backup"),
-        (["--target-time", "2100-01-01 00:00Z"], "archive ends"),
+        (["--target-time", "2020-01-01 00:00Z"], "unable to find backup set"),
+        (["--target-time", "2037-01-01 00:00Z"], "before configured recovery target"),
+        (["--", "--no-such-option"], "no-such-option"),
     ] {
         assert_contains(&restore_on_spare_host(&cluster, &storage, &options).unwrap_err(), refusal);
-        assert!(!fs::exists(cluster.path(SPARE, "state")).unwrap(), "{options:?} left files");
+        assert!(!fs::exists(cluster.data_dir(SPARE)).unwrap(), "{options:?} left a database");
     }
 }
 
 #[test]
 #[ignore = "release check"]
-fn a_restore_refuses_an_archive_with_a_gap_or_without_its_last_files() {
+fn a_restore_without_a_target_stops_at_a_gap_only_if_the_operator_accepts_that() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let point = RestorePoint::mark(&cluster);
     let content = cluster.sql(CONTENT);
-    cluster.psql(cluster.primary(), "select pg_create_restore_point('last')");
     archive_current_segment(&cluster);
     cluster.sql(INSERT);
     let missing = archive_current_segment(&cluster);
-    await_window(&cluster);
+    cluster.sql(INSERT);
+    archive_current_segment(&cluster);
     (1..=3).for_each(|host| cluster.kill(host));
-    let mut files = storage.find(&format!("/{}", &missing[..16]));
-    files.retain(|path| path.rsplit('/').next().unwrap() >= missing.as_str());
+    let file = storage.find(&missing).remove(0);
 
-    storage.damage(&files[0]);
-    // PostgreSQL reads ahead into that file.
-    let before_damage = query_restored(&mut cluster, &storage, &["--target-name", "last"], CONTENT);
-    assert_eq!(before_damage, Ok(content));
-    storage.delete(&files[0]);
-    assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "continuous WAL");
-    files[1..].iter().for_each(|path| storage.delete(path));
-    assert_contains(
-        &restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(),
-        "the newest WAL files",
-    );
-    point.assert_restorable(&mut cluster, &storage);
+    for spoil in [Storage::damage, Storage::delete] {
+        spoil(&storage, &file);
+        let refused = restore_on_spare_host(&cluster, &storage, &[]).unwrap_err();
+        assert_contains(&refused, "the archive holds later WAL");
+        assert!(!fs::exists(cluster.data_dir(SPARE)).unwrap());
+        let accepted = query_restored(&mut cluster, &storage, &["--accept-data-loss"], CONTENT);
+        assert_eq!(accepted.as_ref(), Ok(&content));
+        point.assert_restorable(&mut cluster, &storage);
+    }
 }
 
 #[test]
@@ -238,12 +216,12 @@ fn a_cluster_with_a_new_ca_and_a_replaced_member_is_restored_on_its_own_hosts() 
     rotate_authority(&mut cluster);
     replace_member(&mut cluster, 1);
     cluster.sql(INSERT);
-    await_window(&cluster);
+    await_repository(&cluster, &storage);
     let content = cluster.sql(CONTENT);
 
-    let plan = restore_on(&cluster, 2, &storage, &["--check"]).unwrap();
-    assert_contains(&plan, "(number 4)");
-    assert_contains(&plan, &cluster.data_dir(2));
+    let preview = restore_on(&cluster, 2, &storage, &["--check"]).unwrap();
+    assert_contains(&preview, "(number 4)");
+    assert_contains(&preview, &cluster.data_dir(2));
     clear_hosts(&mut cluster);
     let with_n1 = restore_on(&cluster, 1, &storage, &[]);
     assert_contains(&with_n1.unwrap_err(), "old certificate would become valid again");
@@ -293,7 +271,7 @@ fn restored_members_keep_their_tags() {
     cluster.wait_for(Condition::Healthy);
     cluster.admin("members tag n4 --no-vote true --delay-seconds 3600");
     cluster.admin("members tag n1 --no-failover true");
-    await_window(&cluster);
+    await_repository(&cluster, &storage);
     clear_hosts(&mut cluster);
 
     let on_n1 = restore_on(&cluster, 1, &storage, &["--check"]).unwrap();
@@ -323,35 +301,6 @@ fn no_cluster_is_bootstrapped_if_two_members_were_restored() {
 
 #[test]
 #[ignore = "release check"]
-fn the_check_finds_a_missing_library_and_a_missing_locale() {
-    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
-    let check = || restore_on_spare_host(&cluster, &storage, &["--check"]);
-    let primary = cluster.primary();
-    let libraries = cluster.psql(primary, "select setting from pg_config where name = 'PKGLIBDIR'");
-    let library = cluster.directory.path("plugin.so");
-    fs::copy(format!("{libraries}/auto_explain.so"), &library).unwrap();
-    cluster.psql(primary, &format!("alter system set shared_preload_libraries = '{library}'"));
-    cluster.admin(&format!("reload n{primary}"));
-    await_window(&cluster);
-    assert_contains(&check().unwrap(), "The restore can begin");
-
-    // The catalog accepts a locale that no host has.
-    cluster.psql(primary, "create database exotic");
-    cluster
-        .psql(primary, "update pg_database set datctype = 'xx_XX.UTF-8' where datname = 'exotic'");
-    await_window(&cluster);
-    assert_contains(&check().unwrap_err(), "locale xx_XX.UTF-8, which is missing");
-
-    cluster.stop(&[1, 2, 3]);
-    fs::remove_file(library).unwrap();
-    assert_contains(
-        &restore_on_spare_host(&cluster, &storage, &["--check"]).unwrap_err(),
-        "plugin.so",
-    );
-}
-
-#[test]
-#[ignore = "release check"]
 fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let hba_file = |cluster: &Cluster, host| cluster.path(host, "data/pg_hba.conf");
@@ -374,7 +323,8 @@ fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
     cluster.admin("access revoke intruder");
     cluster.admin("config set hba=");
     edit_hba_files(&cluster, "local all all peer\n");
-    await_window(&cluster);
+    eventually(LIMIT, "a backup", || cluster.try_admin("backup now"));
+    await_repository(&cluster, &storage);
     let options = ["--from", &storage.file, "--stanza", &earlier];
     lose_all_hosts_and_restore(&mut cluster, &options);
     assert_contains(&access(&cluster), "colleague");
@@ -383,20 +333,20 @@ fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
     // The restored cluster has the same name. Nothing shows that it is more than a test copy.
     cluster.wait_for(Condition::BackedUp);
     cluster.admin("access revoke colleague");
-    await_window(&cluster);
-    let plan = |more: &[&str]| {
+    await_repository(&cluster, &storage);
+    let preview = |more: &[&str]| {
         let options = [&["--check", "--stanza", &earlier], more].concat();
         restore_on_spare_host(&cluster, &storage, &options).unwrap()
     };
-    assert_contains(&plan(&[]), "NOT RESTORED, because a later cluster");
-    assert_contains(&plan(&["--access-from", &earlier]), "colleague");
+    assert_contains(&preview(&[]), "no access rules are restored, because a later cluster");
+    assert_contains(&preview(&["--access-from", &earlier]), "colleague");
 
     // The old passphrase cannot read what has been revoked since.
     cluster.admin("config set backup.cipher_pass=new");
-    await_window(&cluster);
-    let unencrypted = restore_on(&cluster, 1, &storage, &["--check", "--stanza", &earlier]);
-    assert_contains(&unencrypted.unwrap_err(), "Add --no-backups");
-    lose_all_hosts_and_restore(&mut cluster, &[&options[..], &["--no-backups"]].concat());
+    eventually(LIMIT, "a backup", || cluster.try_admin("backup now"));
+    assert_contains(&preview(&[]), "no access rules are restored");
+    lose_all_hosts_and_restore(&mut cluster, &options);
+    assert!(!cluster.current_status().unwrap().backups_configured);
     assert!(!access(&cluster).contains("colleague"), "{}", access(&cluster));
 }
 
@@ -425,7 +375,7 @@ fn broken_configuration_files_and_missing_includes_do_not_block_a_restore() {
 fn a_restore_replays_a_tablespace_and_a_prepared_transaction_that_are_long_gone() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.admin("config set parameters.max_prepared_transactions=5 --restart");
-    add_tablespace(&cluster);
+    add_tablespace(&cluster, &storage);
     let primary = cluster.primary();
     cluster.psql(primary, "begin; prepare transaction 'open'");
     let point = RestorePoint::mark(&cluster);
@@ -433,7 +383,7 @@ fn a_restore_replays_a_tablespace_and_a_prepared_transaction_that_are_long_gone(
     cluster.dba_sql(primary, "drop table big");
     cluster.psql(primary, "drop tablespace fast");
     cluster.admin("config set parameters.max_prepared_transactions=0");
-    await_window(&cluster);
+    await_repository(&cluster, &storage);
     fs::remove_dir(cluster.path(SPARE, "mnt/fast")).unwrap();
 
     point.assert_restorable(&mut cluster, &storage);
@@ -457,7 +407,7 @@ fn a_restore_warns_of_a_database_that_was_being_dropped() {
 #[ignore = "release check"]
 fn a_restore_refuses_to_overwrite_a_tablespace_that_is_newer_than_the_backup() {
     let Some((cluster, storage)) = cluster_with_a_backup() else { return };
-    add_tablespace(&cluster);
+    add_tablespace(&cluster, &storage);
     let in_use = "select name from pg_ls_dir('/mnt/fast') as name where name like 'PG%'";
     let in_use = cluster.psql(cluster.primary(), in_use);
     cluster.directory.create(&format!("n{SPARE}/mnt/fast/{in_use}"));
@@ -469,11 +419,9 @@ fn a_restore_refuses_to_overwrite_a_tablespace_that_is_newer_than_the_backup() {
 #[ignore = "release check"]
 fn an_interrupted_restore_with_a_tablespace_can_be_repeated() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
-    add_tablespace(&cluster);
+    add_tablespace(&cluster, &storage);
     cluster.admin("backup now");
-    let mut restore = cluster.node("restore", SPARE, &ALONE);
-    restore.args(["--yes", "--no-backups", "--from", &storage.file]);
-    cluster.spawn(SPARE, restore);
+    spawn_restore(&mut cluster, &storage);
     let tablespace = cluster.path(SPARE, "mnt/fast");
     within(LIMIT, "the tablespace has files", || fs::read_dir(&tablespace).unwrap().count() > 0);
     // The restore notices its new directory within a tenth of a second.
@@ -492,12 +440,12 @@ fn an_interrupted_restore_with_a_tablespace_can_be_repeated() {
 #[ignore = "release check"]
 fn a_resumed_restore_notices_that_its_tablespace_was_replaced_or_removed() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
-    add_tablespace(&cluster);
+    add_tablespace(&cluster, &storage);
     cluster.admin("backup now");
     cluster.sql(INSERT);
     let segment = storage.find(&archive_current_segment(&cluster)).remove(0);
     cluster.sql(INSERT);
-    await_window(&cluster);
+    await_repository(&cluster, &storage);
     cluster.stop(&[1, 2, 3]);
     restore_until_stuck(&mut cluster, &storage, &segment);
     cluster.kill(SPARE);
@@ -505,6 +453,9 @@ fn a_resumed_restore_notices_that_its_tablespace_was_replaced_or_removed() {
 
     let mut entries = fs::read_dir(cluster.path(SPARE, "mnt/fast")).unwrap().flatten();
     let directory = entries.find(|it| it.path().is_dir()).unwrap().path();
+    let old_data = cluster.directory.create("old-tablespace");
+    exits_with(0, Command::new("cp").args(["-a", &format!("{old_data}/.")]).arg(&directory));
+    assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "is in use");
     fs::remove_dir_all(&directory).unwrap();
     fs::create_dir(&directory).unwrap();
     assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "is in use");
@@ -516,29 +467,10 @@ fn a_resumed_restore_notices_that_its_tablespace_was_replaced_or_removed() {
 
 #[test]
 #[ignore = "release check"]
-fn unnoticed_damage_in_the_wal_fails_the_check_but_not_a_restore_to_an_earlier_target() {
-    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
-    let point = RestorePoint::mark(&cluster);
-    archive_current_segment(&cluster);
-    cluster.sql(INSERT);
-    let segment = storage.find(&archive_current_segment(&cluster)).remove(0);
-    cluster.sql(INSERT);
-    await_window(&cluster);
-    cluster.stop(&[1, 2, 3]);
-    let path = cluster.directory.path(&format!("shared{segment}"));
-    fs::write(&path, vec![1; fs::read(&path).unwrap().len()]).unwrap();
-
-    let refused = restore_on_spare_host(&cluster, &storage, &["--check"]).unwrap_err();
-    assert_contains(&refused, ".gz is damaged");
-    point.assert_restorable(&mut cluster, &storage);
-}
-
-#[test]
-#[ignore = "release check"]
 fn members_create_no_empty_database_after_a_failed_restore() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.sql(INSERT);
-    await_window(&cluster);
+    await_repository(&cluster, &storage);
     let content = cluster.sql(CONTENT);
     clear_hosts(&mut cluster);
     // The restore notices this damage only after it has started copying files.
@@ -546,7 +478,7 @@ fn members_create_no_empty_database_after_a_failed_restore() {
     let path = cluster.directory.path(&format!("shared{control_file}"));
     let intact = fs::read(&path).unwrap();
     storage.damage(&control_file);
-    assert_contains(&restore_on(&cluster, 1, &storage, &[]).unwrap_err(), "copying backup");
+    assert_contains(&restore_on(&cluster, 1, &storage, &[]).unwrap_err(), "restore backup set");
 
     cluster.start(&[1, 2, 3]);
     await_status(&cluster, "run `pg_replica restore` again");
@@ -581,4 +513,21 @@ fn a_standby_is_created_from_a_backup() {
     assert!(!cluster.log(standby).contains("taking a base backup"));
     let content = cluster.sql(CONTENT);
     within(LIMIT, "the standby has all rows", || cluster.dba_sql(standby, CONTENT) == content);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_list_of_backups_fails_unless_the_repository_can_be_read() {
+    let Some((cluster, mut storage)) = cluster_with_a_backup() else { return };
+    let list = |exit_code, from: &str| {
+        exits_with(exit_code, cluster.node("restore", SPARE, &[]).args(["--list", "--from", from]))
+    };
+    assert_contains(&list(0, &storage.file), "backups from");
+    assert_contains(&list(1, "/nowhere"), "could not read the repository");
+    assert_contains(&list(3, &cluster.directory.create("unmounted")), "is empty");
+    storage.set(&cluster, "cipher_pass", "wrong");
+    assert_contains(&list(1, &storage.file), "could not be read");
+    storage.set(&cluster, "cipher_pass", "");
+    storage.find("/backup.info").iter().for_each(|path| storage.delete(path));
+    assert_contains(&list(1, &storage.file), "could not be read");
 }

@@ -1,13 +1,15 @@
-//! A restore that fails or is interrupted keeps its work, and the next attempt continues it.
+//! A restore that fails or is interrupted keeps its work, and can be run again at any point.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::thread::sleep;
+use std::time::Instant;
 
 use harness::{Cluster, LIMIT, assert_contains, within};
 
 use super::{
-    ALONE, CONTENT, INSERT, RestorePoint, SPARE, Storage, archive_current_segment, await_window,
-    cluster_with_a_backup, query_restored, restore_on_spare_host,
+    ALONE, CONTENT, INSERT, RestorePoint, SPARE, Storage, archive_current_segment,
+    await_repository, cluster_with_a_backup, query_spare_host, restore_on_spare_host,
 };
 
 pub(super) fn set_readable(cluster: &Cluster, file: &str, is_readable: bool) {
@@ -15,14 +17,18 @@ pub(super) fn set_readable(cluster: &Cluster, file: &str, is_readable: bool) {
     fs::set_permissions(cluster.directory.path(&format!("shared{file}")), permissions).unwrap();
 }
 
+pub(super) fn spawn_restore(cluster: &mut Cluster, storage: &Storage) {
+    let mut restore = cluster.node("restore", SPARE, &ALONE);
+    restore.args(["--yes", "--no-backups", "--from", &storage.file]);
+    cluster.spawn(SPARE, restore);
+}
+
 /// Starts a restore, and returns once its recovery has failed to fetch this segment.
 pub(super) fn restore_until_stuck(cluster: &mut Cluster, storage: &Storage, segment: &str) {
     let log = cluster.path(SPARE, "state/home/postgres.log");
     let _ = fs::remove_file(&log);
     set_readable(cluster, segment, false);
-    let mut restore = cluster.node("restore", SPARE, &ALONE);
-    restore.args(["--yes", "--no-backups", "--from", &storage.file]);
-    cluster.spawn(SPARE, restore);
+    spawn_restore(cluster, storage);
     within(LIMIT, "a fetch fails", || {
         fs::read_to_string(&log).unwrap_or_default().contains("Permission denied")
     });
@@ -31,7 +37,7 @@ pub(super) fn restore_until_stuck(cluster: &mut Cluster, storage: &Storage, segm
 
 #[test]
 #[ignore = "release check"]
-fn a_recovery_retries_a_fetch_and_resumes_unless_the_target_has_moved_back() {
+fn a_recovery_retries_a_fetch_and_the_next_attempt_copies_only_what_has_changed() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let early = RestorePoint::mark(&cluster);
     archive_current_segment(&cluster);
@@ -39,7 +45,7 @@ fn a_recovery_retries_a_fetch_and_resumes_unless_the_target_has_moved_back() {
     let segment = storage.find(&archive_current_segment(&cluster)).remove(0);
     cluster.sql(INSERT);
     let content = cluster.sql(CONTENT);
-    await_window(&cluster);
+    await_repository(&cluster, &storage);
     cluster.stop(&[1, 2, 3]);
 
     restore_until_stuck(&mut cluster, &storage, &segment);
@@ -47,16 +53,7 @@ fn a_recovery_retries_a_fetch_and_resumes_unless_the_target_has_moved_back() {
     assert_contains(&second.unwrap_err(), "another restore is running");
     set_readable(&cluster, &segment, true);
     assert!(cluster.await_exit(SPARE));
-    cluster.destroy(SPARE);
-
-    // The files of the backup are no longer needed.
-    restore_until_stuck(&mut cluster, &storage, &segment);
-    cluster.kill_node(SPARE);
-    let control_file = storage.find("/global/pg_control").remove(0);
-    set_readable(&cluster, &control_file, false);
-    set_readable(&cluster, &segment, true);
-    assert_eq!(query_restored(&mut cluster, &storage, &[], CONTENT), Ok(content));
-    set_readable(&cluster, &control_file, true);
+    assert_eq!(query_spare_host(&mut cluster, CONTENT), content);
 
     // Only the files that the recovery has changed are copied again.
     restore_until_stuck(&mut cluster, &storage, &segment);
@@ -64,4 +61,44 @@ fn a_recovery_retries_a_fetch_and_resumes_unless_the_target_has_moved_back() {
     set_readable(&cluster, &segment, true);
     storage.delete(&storage.find("/pg_data/base/1/1259")[0]);
     early.assert_restorable(&mut cluster, &storage);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_can_be_run_again_after_a_kill_at_any_time() {
+    const KILLS: u32 = 12;
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.sql(INSERT);
+    let content = cluster.sql(CONTENT);
+    cluster.stop(&[1, 2, 3]);
+    let began = Instant::now();
+    restore_on_spare_host(&cluster, &storage, &[]).unwrap();
+    let duration = began.elapsed();
+    let again = restore_on_spare_host(&cluster, &storage, &[]).unwrap();
+    assert_contains(&again, "already recovered");
+    assert_contains(&again, "the last replayed commit was at");
+    cluster.destroy(SPARE);
+
+    for kill in 1..=KILLS {
+        spawn_restore(&mut cluster, &storage);
+        sleep(duration * kill / KILLS);
+        cluster.kill(SPARE);
+        restore_on_spare_host(&cluster, &storage, &[]).unwrap();
+        assert_eq!(query_spare_host(&mut cluster, CONTENT), content, "after kill {kill}");
+    }
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_corrected_parameter_replaces_the_wrong_one() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let restore_with = |parameter: &str| {
+        let set = format!("postgres.parameters.{parameter}");
+        restore_on_spare_host(&cluster, &storage, &["--set", &set])
+    };
+    assert_contains(&restore_with("shared_buffers=1000GB").unwrap_err(), "shared memory");
+    restore_with("work_mem=5MB").unwrap();
+    restore_with("work_mem=6MB").unwrap();
+
+    assert_eq!(query_spare_host(&mut cluster, "show work_mem"), "6MB");
 }

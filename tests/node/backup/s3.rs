@@ -3,12 +3,14 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::{Cluster, Condition, LIMIT, Ledger, assert_contains, exits_with, tools, within};
+use harness::{
+    Cluster, Condition, LIMIT, Ledger, assert_contains, eventually, exits_with, tools, within,
+};
 
 use super::{
-    CONTENT, INSERT, RestorePoint, Storage, archive_current_segment, await_status, await_window,
-    backup_state, builder, enable_backups, lose_all_hosts_and_restore, replace_member,
-    restore_on_spare_host, stanza_in, start_survey,
+    CONTENT, INSERT, RestorePoint, Storage, archive_current_segment, await_repository, builder,
+    enable_backups, lose_all_hosts_and_restore, query_spare_host, replace_member,
+    restore_on_spare_host, stanza_in,
 };
 
 const FAILOVER_LIMIT: Duration = Duration::from_secs(5);
@@ -81,7 +83,7 @@ fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_tim
     let written = ledger.finish();
     points.push(RestorePoint::mark(&cluster));
     cluster.admin("access revoke anonymous");
-    await_window(&cluster);
+    await_repository(&cluster, &storage);
 
     for point in &points {
         let options = ["--from", &storage.file, "--stanza", &stanza, "--target-time", &point.time];
@@ -93,135 +95,25 @@ fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_tim
     assert_ne!(stanza_in(&cluster.admin("backup now")), stanza);
 }
 
-fn cluster_on_s3(settings: &[(&'static str, &str)]) -> Option<(Cluster, Storage)> {
-    let seaweedfs = tools::conda("seaweedfs")?;
-    let cluster = builder()?.set("postgres.initdb_options=['--wal-segsize=1']").start()?;
+#[test]
+#[ignore = "release check"]
+fn a_restore_over_broken_connections_is_exact() {
+    let Some(seaweedfs) = tools::conda("seaweedfs") else { return };
+    let builder = builder().map(|it| it.set("postgres.initdb_options=['--wal-segsize=1']"));
+    let Some(mut cluster) = builder.and_then(|builder| builder.start()) else { return };
     let mut storage = Storage::on_s3(&cluster, &seaweedfs);
-    settings.iter().for_each(|(name, value)| storage.set(&cluster, name, value));
-    enable_backups(&cluster, &storage);
-    Some((cluster, storage))
-}
-
-fn archive_segments(cluster: &Cluster, count: usize) {
-    for _ in 0..count {
-        cluster.sql(INSERT);
-        archive_current_segment(cluster);
+    for (name, value) in [("bundle", "y"), ("archive_async", "y"), ("process_max", "3")] {
+        storage.set(&cluster, name, value);
     }
-}
-
-#[test]
-#[ignore = "release check"]
-fn routine_checks_send_at_most_ten_requests_a_minute() {
-    /// Two weeks of WAL, at one segment of 16 MB per minute.
-    const WAL_DIRECTORIES: f64 = 79.0;
-    const SURVEY_MINUTES: f64 = 240.0;
-    const ACCESS_CHECK_MINUTES: f64 = 60.0;
-    // Encryption adds a request to each download.
-    let Some((cluster, storage)) = cluster_on_s3(&[("cipher_pass", "passphrase")]) else { return };
-    let requests_during = |work: &dyn Fn()| {
-        let before = storage.requests();
-        work();
-        (storage.requests() - before) as f64
-    };
-    let await_check = || {
-        let verified_at = || backup_state(&cluster).recovery_window.map(|it| it.verified_at);
-        let before = verified_at();
-        within(2 * LIMIT, "the next check", || verified_at() != before);
-    };
-    cluster.admin("config set parameters.archive_timeout=1h");
-    (1..15).for_each(|_| drop(cluster.admin("backup now")));
-
-    // Each member reacts to this change, so the standbys' checks are included.
-    let survey = requests_during(&|| {
-        start_survey(&cluster);
-        await_check();
-    });
-    archive_segments(&cluster, 1);
-    let routine = requests_during(&await_check);
-
-    // Each standby checks the repository more often than the primary lists it.
-    let standbys = 2.0 * 12.0 / ACCESS_CHECK_MINUTES;
-    let per_minute = routine + (survey + WAL_DIRECTORIES) / SURVEY_MINUTES + standbys;
-    println!("requests: {routine} per check, {survey} per survey, {per_minute:.1} per minute");
-    assert!(routine > 0.0 && per_minute <= 10.0);
-}
-
-#[test]
-#[ignore = "release check"]
-fn broken_connections_cause_no_false_alarm_and_stop_no_restore() {
-    let settings = [("bundle", "y"), ("archive_async", "y"), ("process_max", "3")];
-    let Some((mut cluster, storage)) = cluster_on_s3(&settings) else { return };
-    storage.set_unreliable(true);
-    archive_segments(&cluster, 20);
-    let point = RestorePoint::mark(&cluster);
-    await_window(&cluster);
-    point.assert_restorable(&mut cluster, &storage);
-
-    // The backup may fail, or its verification may.
-    drop(cluster.try_admin("backup now --full"));
-    storage.set_unreliable(false);
-    assert_eq!(await_window(&cluster).gaps, []);
-    let log = cluster.log(cluster.primary());
-    assert!(!log.contains("damaged"), "{log}");
-}
-
-#[test]
-#[ignore = "release check"]
-fn a_restore_from_a_copied_repository_does_not_read_the_wal_again() {
-    let Some((mut cluster, storage)) = cluster_on_s3(&[("bundle", "y")]) else { return };
-    archive_segments(&cluster, 20);
-    await_window(&cluster);
-    cluster.stop(&[1, 2, 3]);
-    let requests_for_plan = || {
-        let before = storage.requests();
-        // The plan is refused, but only after the archive has been examined.
-        let options = ["--target-name", "never"];
-        assert_contains(&restore_on_spare_host(&cluster, &storage, &options).unwrap_err(), "never");
-        storage.requests() - before
-    };
-    let from_original = requests_for_plan();
-
-    storage.rewrite_all_files(&cluster);
-
-    assert_eq!(requests_for_plan(), from_original);
-}
-
-/// Starts a cluster whose only backup is damaged.
-fn start_with_truncated_bundle() -> Option<(Cluster, Storage)> {
-    let seaweedfs = tools::conda("seaweedfs")?;
-    let cluster = builder()?.start()?;
-    let mut storage = Storage::on_s3(&cluster, &seaweedfs);
-    storage.set(&cluster, "bundle", "y");
     enable_backups(&cluster, &storage);
-    storage.damage(&storage.find("/bundle/1")[0]);
-    start_survey(&cluster);
-    Some((cluster, storage))
-}
+    storage.set_unreliable(true);
+    for _ in 0..20 {
+        cluster.sql(INSERT);
+        archive_current_segment(&cluster);
+    }
+    let content = cluster.sql(CONTENT);
 
-#[test]
-#[ignore = "release check"]
-fn a_backup_with_a_truncated_bundle_is_replaced_promptly() {
-    let Some((mut cluster, storage)) = start_with_truncated_bundle() else { return };
+    eventually(4 * LIMIT, "an attempt succeeds", || restore_on_spare_host(&cluster, &storage, &[]));
 
-    await_window(&cluster);
-    assert_contains(&cluster.admin("backup list"), "damaged");
-    let point = RestorePoint::mark(&cluster);
-    await_window(&cluster);
-    point.assert_restorable(&mut cluster, &storage);
-}
-
-/// A known issue (see `CHANGELOG.md`), reduced from seed 1798966238000 of the randomized tests.
-/// pgBackRest requests each file in the bundle separately, which takes minutes on a busy machine.
-#[test]
-#[ignore = "release check"]
-#[should_panic(expected = "failed requests")]
-fn confirming_that_a_bundle_is_truncated_takes_few_requests() {
-    // A test that expects a panic cannot skip itself by returning.
-    let (cluster, storage) = start_with_truncated_bundle().expect("SeaweedFS is available");
-    cluster.sql(INSERT);
-    archive_current_segment(&cluster);
-    await_status(&cluster, "is damaged");
-
-    let failures = storage.s3_log().matches("invalid range start").count();
-    assert!(failures < 100, "confirming the damage took {failures} failed requests");
+    assert_eq!(query_spare_host(&mut cluster, CONTENT), content);
 }

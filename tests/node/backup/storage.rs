@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::SystemTime;
 
 use harness::lab::{DiskSpeed, OPERATOR_ADDRESS};
 use harness::{Background, Cluster, LIMIT, eventually, exits_with, outcome, within};
@@ -14,7 +13,6 @@ use super::proxy::Proxy;
 
 /// The port behind the proxy.
 const S3_PORT: u16 = 8443;
-const METRICS_PORT: u16 = 9327;
 
 const IDENTITIES: &str = r#"{"identities": [{"name": "test",
     "credentials": [{"accessKey": "KEY", "secretKey": "SECRET"}],
@@ -63,9 +61,10 @@ impl Storage {
         storage
     }
 
+    /// An empty value removes the setting.
     pub(super) fn set(&mut self, cluster: &Cluster, name: &'static str, value: &str) {
         self.settings.retain(|(other, _)| *other != name);
-        self.settings.push((name, value.to_owned()));
+        self.settings.extend((!value.is_empty()).then(|| (name, value.to_owned())));
         self.write_file(cluster);
     }
 
@@ -114,6 +113,15 @@ impl Storage {
         outcome(curl.arg(format!("{}{path}", self.root)))
     }
 
+    /// The content of a file, as far as it is text.
+    pub(super) fn read(&self, path: &str) -> String {
+        if self.is_s3() {
+            return self.request(path, &[]).unwrap_or_default();
+        }
+        String::from_utf8_lossy(&fs::read(format!("{}{path}", self.root)).unwrap_or_default())
+            .into()
+    }
+
     pub(super) fn delete(&self, path: &str) {
         if self.is_s3() {
             self.request(path, &["--request", "DELETE"]).unwrap();
@@ -131,37 +139,9 @@ impl Storage {
         }
     }
 
-    /// Gives all files a new modification time, as copying the repository would.
-    pub(super) fn rewrite_all_files(&self, cluster: &Cluster) {
-        let copy = cluster.directory.path("copied-file");
-        for path in self.find("/") {
-            if !self.is_s3() {
-                let file = fs::File::open(format!("{}{path}", self.root)).unwrap();
-                file.set_modified(SystemTime::now()).unwrap();
-            } else if path.starts_with("/archive/") {
-                self.request(&path, &["--output", &copy]).unwrap();
-                self.request(&path, &["--upload-file", &copy]).unwrap();
-            }
-        }
-    }
-
     /// On S3, makes connections break and slow down at random.
     pub(super) fn set_unreliable(&self, is_on: bool) {
         self.s3.iter().for_each(|server| server.proxy.set_unreliable(is_on));
-    }
-
-    /// How many requests the S3 server has answered so far.
-    pub(super) fn requests(&self) -> u64 {
-        let mut curl = Command::new("curl");
-        curl.args(["--silent", "--fail", "--noproxy", "*"]);
-        let page = exits_with(0, curl.arg(format!("{OPERATOR_ADDRESS}:{METRICS_PORT}/metrics")));
-        let counters = page.lines().filter(|line| line.starts_with("SeaweedFS_s3_request_total"));
-        counters.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
-    }
-
-    /// The errors that the S3 server has logged so far.
-    pub(super) fn s3_log(&self) -> String {
-        self.s3.as_ref().expect("the storage is on S3").process.output()
     }
 
     /// Makes writes wait, and on S3 also reads.
@@ -194,7 +174,6 @@ fn start_s3(cluster: &Cluster, seaweedfs: &Path) -> (S3Server, Vec<(&'static str
     let mut weed = Command::new(seaweedfs.join("weed"));
     weed.args(["server", "-ip", &address, "-dir", &cluster.directory.create("s3")]);
     weed.args(["-volume.max", "100", "-s3", "-s3.port.https", &S3_PORT.to_string()]);
-    weed.args(["-metricsPort", &METRICS_PORT.to_string()]);
     weed.args(["-s3.config", &cluster.directory.write("s3.json", IDENTITIES)]);
     weed.args(["-s3.cert.file", &certificate, "-s3.key.file", &key]);
     weed.env("TMPDIR", cluster.directory.create("s3-logs"));

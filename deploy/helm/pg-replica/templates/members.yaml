@@ -123,6 +123,7 @@ spec:
             - {name: CLUSTER_RESTORE, value: {{ quote .Values.restore.time }}}
             - {name: CLUSTER_RESTORE_STANZA, value: {{ quote .Values.restore.stanza }}}
             - {name: CLUSTER_RESTORE_NO_BACKUPS, value: {{ quote .Values.restore.noBackups }}}
+            - {name: CLUSTER_RESTORE_OPTIONS, value: {{ quote .Values.restore.options }}}
             {{- end }}
             - name: PG_REPLICA_ZONE
               valueFrom:

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use pg_replica_host::OsClock;
-use pg_replica_host::postgres::{BackupList, ListedBackup};
+use pg_replica_host::postgres::BackupList;
 use pg_replica_node::api::requests::DirectRequest;
 use pg_replica_node::api::{Status, bytes_text};
 use pg_replica_node::env::Clock;
@@ -12,7 +12,7 @@ use pg_replica_protocol::control::MemberRequest;
 use pg_replica_protocol::health::HealthCode;
 
 use crate::client::{ApiClient, ClientError};
-use crate::screen::{Palette, check_text, headed_table, recovery_window_line};
+use crate::screen::{Palette, check_text, headed_table, verification_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -29,7 +29,7 @@ pub(crate) enum BackupCommand {
         #[arg(long)]
         full: bool,
     },
-    /// List the backups and the recovery window.
+    /// List the backups, and show what their last verification found.
     List,
 }
 
@@ -62,9 +62,17 @@ async fn back_up(full: bool, client: &ApiClient) -> Result<(), ClientError> {
         };
         has_begun = now.requests > earlier;
         if has_begun && !now.is_running {
-            let failed =
-                |why| Err(ClientError::Refused(format!("the backup is not usable: {why}")));
-            return now.problem.map_or(Ok(()), failed);
+            if let Some(why) = now.problem {
+                return Err(ClientError::Refused(format!("the backup is not usable: {why}")));
+            }
+            if now.verification.is_some_and(|it| !it.is_ok) {
+                return Err(ClientError::Refused(
+                    "the backup has finished, but the verification found errors in this backup or \
+                     an earlier one; see `pg_replica status`"
+                        .into(),
+                ));
+            }
+            return Ok(());
         }
     }
 }
@@ -73,27 +81,27 @@ fn text(list: &BackupList, status: &Status) -> String {
     if list.backups.is_empty() {
         return "There are no backups yet.".into();
     }
-    let rows = list.backups.iter().map(|ListedBackup { backup, integrity, .. }| {
+    let rows = list.backups.iter().map(|backup| {
         let kind = if backup.is_full { "full" } else { "incremental" };
-        let pages = if backup.has_corrupt_pages { ", corrupt pages" } else { "" };
+        let pages = if backup.has_corrupt_pages { " (corrupt pages)" } else { "" };
         [
             backup.ended_at.to_string(),
             kind.into(),
             backup.timeline.0.to_string(),
             bytes_text(backup.database_bytes),
             bytes_text(backup.stored_bytes),
-            backup.label.clone(),
-            format!("{integrity}{pages}"),
+            format!("{}{pages}", backup.label),
         ]
     });
-    let headings = ["FINISHED", "TYPE", "TIMELINE", "DATABASE", "STORED", "LABEL", "STATE"];
+    let headings = ["FINISHED", "TYPE", "TIMELINE", "DATABASE", "STORED", "LABEL"];
     let mut lines = vec![headed_table(headings, rows), format!("The stanza is {}.", list.stanza)];
-    lines.push(recovery_window_line(status));
-    let gaps = status.recovery_window.iter().flat_map(|window| &window.gaps);
-    lines.extend(
-        gaps.map(|(from, to)| format!("gap: nothing between {from} and {to} is restorable")),
-    );
-    for code in [HealthCode::ArchiveFailing, HealthCode::BackupFailing, HealthCode::BackupWarning] {
+    lines.extend(verification_line(status));
+    for code in [
+        HealthCode::ArchiveFailing,
+        HealthCode::BackupFailing,
+        HealthCode::VerifyFailed,
+        HealthCode::BackupWarning,
+    ] {
         lines.extend(status.health.failing(code).map(|check| check_text(check, Palette::Plain)));
     }
     lines.join("\n")

@@ -1,36 +1,4 @@
-//! Classifies pgBackRest's errors. Only a file that is missing, or was read completely and has the
-//! wrong contents, counts as damage. Any other failure says nothing about the file.
-//!
-//! The error codes are of no use for this, because pgBackRest uses the same codes for a corrupt
-//! file and for a broken HTTP response.
-
-/// Phrases that indicate a missing or corrupt file.
-const SIGNS_OF_DAMAGE: [&str; 10] = [
-    "unable to open missing file",
-    "does not match expected checksum",
-    "unexpected eof in compressed data",
-    "zlib threw error",
-    "zst error",
-    "lz4 error",
-    "bz2 error",
-    "cipher header",
-    "unable to flush",
-    // A bundle is shorter than its manifest says.
-    "failed with 416",
-];
-
-/// Phrases that indicate a problem that only the operator can fix.
-const SIGNS_OF_REFUSAL: [&str; 9] = [
-    "failed with 401",
-    "failed with 403",
-    "failed with 404",
-    "unable to verify certificate",
-    "Permission denied",
-    "No space left",
-    "Read-only file system",
-    " option",
-    "unable to restore to path",
-];
+//! The pgBackRest errors that we handle.
 
 /// An error reported by pgBackRest.
 #[derive(Debug, thiserror::Error)]
@@ -55,32 +23,25 @@ impl PgBackRestError {
     pub(super) fn is_archive_timeout(&self) -> bool {
         self.message.starts_with("[082]")
     }
-}
 
-/// Why an operation on the repository failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
-    /// A file is missing or corrupt.
-    Damage,
-    /// Trying again right away would not help, for example because access was denied.
-    Lasting,
-    /// The connection broke, or the cause is unknown.
-    Transient,
-}
-
-impl Cause {
-    pub(super) fn of(error: &anyhow::Error) -> Self {
-        let error = error.downcast_ref::<PgBackRestError>();
-        error.map_or(Self::Lasting, |error| Self::in_message(&error.message))
+    /// Whether `stanza-create` found some of a stanza's files, but not all of them.
+    pub(super) fn is_incomplete_stanza(&self) -> bool {
+        const PATH_NOT_EMPTY: &str = "[040]";
+        const FILE_MISSING: &str = "[055]";
+        self.message.starts_with(PATH_NOT_EMPTY) || self.message.starts_with(FILE_MISSING)
     }
 
-    pub(super) fn in_message(message: &str) -> Self {
-        if SIGNS_OF_DAMAGE.iter().any(|sign| message.contains(sign)) {
-            Self::Damage
-        } else if SIGNS_OF_REFUSAL.iter().any(|sign| message.contains(sign)) {
-            Self::Lasting
-        } else {
-            Self::Transient
-        }
+    /// Whether an encrypted file is damaged or has another passphrase. The error code does not
+    /// show this, because a broken connection can produce the same code.
+    pub(super) fn is_undecryptable(&self) -> bool {
+        ["cipher header", "unable to flush"].iter().any(|sign| self.message.contains(sign))
     }
+}
+
+/// Whether the error comes from pgBackRest and passes the test.
+pub(super) fn is_pgbackrest_error(
+    error: &anyhow::Error,
+    test: fn(&PgBackRestError) -> bool,
+) -> bool {
+    error.downcast_ref().is_some_and(test)
 }

@@ -8,25 +8,28 @@
 //! and pgBackRest would reject this second version. The node therefore stores the incomplete
 //! segment as `NAME.tail`, which a restore uses only if `NAME` itself is missing.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::Result;
 use pg_replica_node::api::{Snapshot, StatusBoard};
 use pg_replica_protocol::ha::Role;
+use pg_replica_protocol::ids::Lsn;
 use tokio::time::timeout;
 
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::blocking;
-use crate::postgres::wal::archive::status_directory;
-use crate::postgres::wal::records::{PAGE_BYTES, RecordReader, SegmentState};
-use crate::postgres::wal::timeline_history::{newest_with_wal, wal_files};
+use crate::postgres::wal::archive::{segment_name, status_directory};
+use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
+use crate::postgres::wal::waldump::WalReader;
 
-use super::inventory::TAIL_SUFFIX;
 use super::repository::Repository;
 use super::tasks::{BackupTasks, may_block};
 
+/// The suffix of an incomplete segment in the archive.
+pub(super) const TAIL_SUFFIX: &str = ".tail";
 /// An unresponsive repository must not prevent the node from shutting down.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(20);
 
@@ -72,7 +75,9 @@ impl BackupTasks {
             return Ok(());
         }
         let data = self.instance().data.clone();
-        let files = blocking(move || unarchived_files(&data)).await?;
+        let mut files = blocking(move || ready_files(&data)).await?;
+        let incomplete = incomplete_segment(self.instance()).await?;
+        files.extend(incomplete.map(|name| name + TAIL_SUFFIX));
         if files.is_empty() {
             return Ok(());
         }
@@ -90,51 +95,32 @@ impl BackupTasks {
     }
 }
 
-/// Lists the files that still need archiving, oldest first. Each file is listed under the name it
-/// will have in the archive.
-fn unarchived_files(data: &Path) -> io::Result<Vec<String>> {
-    let status = status_directory(data);
+/// Lists the complete files that still need archiving, oldest first.
+fn ready_files(data: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(&status)? {
+    for entry in fs::read_dir(status_directory(data))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         let ready = name.strip_suffix(".ready").filter(|name| !name.ends_with(".partial"));
         names.extend(ready.filter(|name| data.join("pg_wal").join(name).exists()).map(Into::into));
     }
     names.sort();
-
-    let newest = newest_with_wal(data);
-    let mut segments = wal_files(data)?;
-    segments.retain(|(timeline, _)| *timeline == newest);
-    segments.sort();
-    for (_, file) in segments.iter().rev() {
-        let reader = read_until_first_commit(file)?;
-        if reader.state == SegmentState::Unused {
-            continue;
-        }
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let has_status = |suffix| status.join(format!("{name}.{suffix}")).exists();
-        let may_have_commits = reader.has_skipped_record || !reader.records.is_empty();
-        if !has_status("ready") && !has_status("done") && may_have_commits {
-            names.push(format!("{name}{TAIL_SUFFIX}"));
-        }
-        break;
-    }
     Ok(names)
 }
 
-/// Reads a segment in `pg_wal` up to the first record that has a timestamp.
-pub(super) fn read_until_first_commit(segment: &Path) -> io::Result<RecordReader> {
-    let mut reader = RecordReader::default();
-    reader.begin_segment(&segment.file_name().unwrap_or_default().to_string_lossy());
-    let mut file = File::open(segment)?;
-    let mut page = [0; PAGE_BYTES];
-    while reader.state == SegmentState::Reading && reader.records.is_empty() {
-        match file.read_exact(&mut page) {
-            Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => break,
-            read => read?,
-        }
-        reader.read_page(&page);
-        reader.records.retain(|record| record.time().is_some());
+/// The name of the segment in which the WAL ends, unless that segment is complete or has no commit.
+async fn incomplete_segment(instance: &PostgresInstance) -> Result<Option<String>> {
+    let control = ControlFile::read(instance).await?;
+    if control.clean && !control.in_recovery {
+        // A primary switches to a new segment before it writes its shutdown checkpoint.
+        return Ok(None);
     }
-    Ok(reader)
+    let timeline = control.timeline.max(newest_with_wal(&instance.data));
+    let start = TimelineHistory::read(&instance.data, timeline)?.start_lsn().unwrap_or_default();
+    let wal = WalReader::new(instance, control.segment_bytes);
+    let end = wal.end_of_wal(timeline, control.checkpoint, start).await?;
+    let name = segment_name(timeline, Lsn(end.0.saturating_sub(1)), control.segment_bytes);
+    let status = status_directory(&instance.data);
+    let has_status = |suffix: &str| status.join(format!("{name}.{suffix}")).exists();
+    let is_complete = has_status("ready") || has_status("done");
+    Ok((!is_complete).then_some(name))
 }

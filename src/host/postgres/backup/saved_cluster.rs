@@ -3,24 +3,30 @@
 //!
 //! A restore does not roll this state back to the target time, because that would reinstate access
 //! that has since been revoked. Each stanza holds only the newest version of the state. When an
-//! older stanza is restored, the access rules are taken from the cluster's newest stanza.
+//! older stanza is restored, the access rules are taken from the cluster's newest stanza. A restore
+//! does without whatever it cannot read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, bail};
+use futures_util::future::join_all;
 use itertools::Itertools;
 use pg_replica_protocol::certificate_names::DOMAIN;
 use pg_replica_protocol::control::{ControlState, Grant, Member, Settings, is_backup_secret};
-use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId, StoreId, SystemId, Timeline, UnixTime};
+use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId, StoreId, UnixTime};
+use ring::digest;
 use serde::{Deserialize, Serialize};
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::user_files::UserFile;
 use crate::postgres::data_directory::tablespaces;
 
-use super::catalog::{hash, now};
-use super::repository::{ListedFile, Repository};
+use super::error::{PgBackRestError, is_pgbackrest_error};
+use super::jobs::backup_directories;
+use super::repository::Repository;
+use super::stanzas;
+use super::tasks::now;
 
 const FILE: &str = "pg_replica.json";
 /// The files in the data directory that grant access.
@@ -32,7 +38,7 @@ const ONLY_LOCAL_LOGINS: &str = "local all all peer\n";
 const MAX_PREPARED: &str = "max_prepared_transactions";
 
 /// The content of `pg_replica.json` in a stanza.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SavedCluster {
     /// The name of the cluster that saved the file.
     pub cluster: String,
@@ -41,18 +47,12 @@ pub struct SavedCluster {
     id: Option<ClusterId>,
     /// When the contents last changed. The file's modification time is unreliable, because copying
     /// a repository resets it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    saved_at: Option<UnixTime>,
+    saved_at: UnixTime,
     /// The epoch of the primary that wrote the file.
     pub(super) epoch: Epoch,
-    /// The timeline of the primary that wrote the file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) timeline: Option<Timeline>,
-    /// The timelines created by failovers that may have lost acknowledged commits.
+    /// The stanzas with the same cluster name that existed before this one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) lossy_timelines: BTreeSet<Timeline>,
-    /// PostgreSQL's system identifier.
-    pub system_id: Option<SystemId>,
+    earlier_stanzas: BTreeSet<String>,
     /// The cluster settings, excluding repository secrets.
     pub settings: Settings,
     /// The access roles granted to certificates and tokens.
@@ -72,20 +72,21 @@ pub struct SavedCluster {
     /// Every tablespace location that was ever used. WAL replay writes to these directories even if
     /// they already contain other data.
     pub tablespaces: BTreeSet<PathBuf>,
-    /// The primary's `postgresql.conf` and `postgresql.auto.conf`, without comments and with their
-    /// includes expanded. `restore --check` tries these, but a restore uses those in the backup.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(super) parameter_files: String,
-    /// Every operating system locale that a database has ever used.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) locales: BTreeSet<String>,
     /// Whether the cluster has stopped using this stanza. If so, this file is no longer kept up to
     /// date.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_superseded: bool,
-    /// Set during a restore if the cluster has since stopped using the saved repository or
-    /// passphrase.
-    #[serde(skip)]
+    is_superseded: bool,
+}
+
+/// What a restore could read of the saved cluster.
+pub struct SavedState {
+    /// The settings, access rules and members. They are empty as far as they are unknown.
+    pub cluster: SavedCluster,
+    /// Why the stanza's own file could not be read, if that was the case.
+    pub unreadable: Option<String>,
+    /// Where the access rules in `cluster` were taken from.
+    pub access: AccessSource,
+    /// Whether the cluster may have stopped using the saved repository or passphrase.
     pub has_outdated_backup_settings: bool,
 }
 
@@ -102,42 +103,28 @@ pub enum AccessSource {
     /// No access rules are restored, because the saved rules may grant access that has since been
     /// revoked.
     Unknown {
-        /// The newest stanza that is known to belong to this cluster.
-        known: String,
-        /// Why the rules in that stanza may be outdated.
+        /// The newest readable stanza that is known to belong to this cluster.
+        known: Option<String>,
+        /// Why the rules are unknown or may be outdated.
         reason: String,
     },
 }
 
-/// The state that the primary is about to save. It has not yet been merged with the file in the
-/// stanza.
-#[derive(Clone, PartialEq)]
-pub(super) struct CurrentCluster {
-    cluster: SavedCluster,
-    last_lossy_epoch: Epoch,
-}
-
-impl CurrentCluster {
+impl SavedCluster {
     /// Captures the current state. This may block, because it reads files in the data directory.
-    pub(super) fn read(instance: &PostgresInstance, control: &ControlState) -> Result<Self> {
+    pub(super) fn current(instance: &PostgresInstance, control: &ControlState) -> Result<Self> {
         let mut settings = control.configured_settings();
         settings.backup.retain(|name, _| !is_backup_secret(name));
         let rules_of = |file: &UserFile| Some((file.name().to_owned(), file.own_rules(instance)?));
         // Skip invalid files. PostgreSQL is not using their rules, and they would make a restore
         // fail.
         let good_files = ACCESS_FILES.iter().filter(|file| file.is_good(instance));
-        let parameter_files = UserFile::ALL.into_iter().filter(|file| file.has_parameters());
         let mut members = control.members.clone();
         members.values_mut().for_each(|member| member.store_id = StoreId::default());
-        let origin = control.last_timeline().map(|record| record.origin);
-        let cluster = SavedCluster {
+        Ok(Self {
             cluster: control.cluster.clone(),
             id: Some(control.id),
-            saved_at: None,
-            epoch: origin.map(|origin| origin.epoch).unwrap_or_default(),
-            timeline: origin.map(|origin| origin.timeline),
-            lossy_timelines: BTreeSet::new(),
-            system_id: control.system_id,
+            epoch: control.last_timeline().map(|it| it.origin.epoch).unwrap_or_default(),
             settings,
             grants: control.grants.clone(),
             access_files: good_files.filter_map(rules_of).collect(),
@@ -145,47 +132,35 @@ impl CurrentCluster {
             removed_members: control.removed_members.clone(),
             authorities: authorities_of(instance),
             tablespaces: tablespaces::used_by(&instance.data)?.into_iter().collect(),
-            parameter_files: parameter_files.filter_map(|file| file.last_good(instance)).join("\n"),
-            locales: BTreeSet::new(),
-            is_superseded: false,
-            has_outdated_backup_settings: false,
-        };
-        Ok(Self { cluster, last_lossy_epoch: control.last_lossy_epoch })
-    }
-
-    pub(super) fn add_locales<'a>(&mut self, locales: impl Iterator<Item = &'a str>) {
-        self.cluster.locales.extend(locales.map(str::to_owned));
+            ..Self::default()
+        })
     }
 
     /// Combines the current state with the historical information that exists only in the saved
     /// file, such as former tablespace locations.
-    pub(super) fn merged_with(&self, saved: Option<&SavedCluster>) -> SavedCluster {
-        let mut merged = self.cluster.clone();
-        if let Some(saved) = saved {
-            merged.saved_at = saved.saved_at;
-            merged.tablespaces.extend(saved.tablespaces.iter().cloned());
-            merged.locales.extend(saved.locales.iter().cloned());
-            merged.lossy_timelines.clone_from(&saved.lossy_timelines);
-            let highest = saved.max_prepared_transactions();
-            if highest > merged.max_prepared_transactions() {
-                merged.settings.parameters.insert(MAX_PREPARED.into(), highest.to_string());
-            }
-            for (name, rules) in &saved.access_files {
-                merged.access_files.entry(name.clone()).or_insert_with(|| rules.clone());
-            }
+    fn merged_with(&self, saved: &Self) -> Self {
+        let mut merged = self.clone();
+        merged.saved_at = saved.saved_at;
+        merged.earlier_stanzas.clone_from(&saved.earlier_stanzas);
+        merged.tablespaces.extend(saved.tablespaces.iter().cloned());
+        let highest = saved.max_prepared_transactions();
+        if highest > merged.max_prepared_transactions() {
+            merged.settings.parameters.insert(MAX_PREPARED.into(), highest.to_string());
         }
-        // The control state records only the most recent lossy failover, so treat every timeline
-        // since the last save as lossy.
-        if self.last_lossy_epoch > saved.map_or(Epoch::default(), |saved| saved.epoch) {
-            let known = saved.and_then(|saved| saved.timeline).unwrap_or_default();
-            let since = known.0 + 1..=merged.timeline.unwrap_or_default().0;
-            merged.lossy_timelines.extend(since.map(Timeline));
+        for (name, rules) in &saved.access_files {
+            merged.access_files.entry(name.clone()).or_insert_with(|| rules.clone());
         }
         merged
     }
-}
 
-impl SavedCluster {
+    /// Adds the only saved parameter that recovery and adoption need. The others might not work on
+    /// this host. The node applies them later, and does without them if PostgreSQL rejects them.
+    pub fn add_recovery_parameters(&self, parameters: &mut BTreeMap<String, String>) {
+        if let Some(value) = self.settings.parameters.get(MAX_PREPARED) {
+            parameters.entry(MAX_PREPARED.into()).or_insert_with(|| value.clone());
+        }
+    }
+
     /// Whether this host uses the same cluster name as the saved cluster and trusts one of the same
     /// CAs. If so, the new cluster will accept the old members' certificates, including those of
     /// removed members.
@@ -247,69 +222,44 @@ impl SavedCluster {
 
 fn authorities_of(instance: &PostgresInstance) -> BTreeSet<String> {
     let [authorities, ..] = instance.tls.member.pem();
+    let hash = |key: &str| {
+        let digest = digest::digest(&digest::SHA256, key.as_bytes());
+        digest.as_ref().iter().map(|byte| format!("{byte:02x}")).join("")
+    };
     authorities.keys_of_authorities().lines().map(hash).collect()
 }
 
-/// The result of reading `pg_replica.json` from one stanza.
-struct SavedFile {
-    stanza: String,
-    saved_at: UnixTime,
-    /// An error if the file is missing, damaged or encrypted with a different passphrase.
-    content: Result<SavedCluster>,
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("{FILE} is missing from stanza \"{0}\"")]
-struct MissingFile(String);
-
 impl Repository {
     /// `None` if no primary has saved the file in this stanza yet.
-    async fn saved_file(&self) -> Result<Option<SavedFile>> {
-        let Some(directory) = self.archive_directory().await? else { return Ok(None) };
-        let Some(listed) = self.list(&directory, &[]).await?.remove(FILE) else { return Ok(None) };
-        let path = format!("{directory}/{FILE}");
-        let text = self.get_if_usable(&path).await?;
-        let content: Result<SavedCluster> = text
-            .and_then(|text| serde_json::from_str(&text).ok())
-            .with_context(|| format!("{path} is damaged or inaccessible"));
-        let saved_at = content.as_ref().ok().and_then(|saved| saved.saved_at);
-        let saved_at = saved_at.unwrap_or_else(|| listed.modified());
-        Ok(Some(SavedFile { stanza: self.stanza.clone(), saved_at, content }))
-    }
-
-    /// Like [`Self::saved_file`], but also handles a stanza in which the file is missing. In that
-    /// case, the save time is estimated from the stanza's other files.
-    async fn saved_file_or_trace(&self) -> Result<Option<SavedFile>> {
-        if let Some(file) = self.saved_file().await? {
-            return Ok(Some(file));
-        }
-        let others = self.list(&format!("backup/{}", self.stanza), &[]).await?;
-        Ok(others.values().map(ListedFile::modified).max().map(|saved_at| SavedFile {
-            stanza: self.stanza.clone(),
-            saved_at,
-            content: Err(MissingFile(self.stanza.clone()).into()),
-        }))
-    }
-
     pub(super) async fn saved_cluster(&self) -> Result<Option<SavedCluster>> {
-        self.saved_file().await?.map(|file| file.content).transpose()
+        let Some(text) = self.get(FILE).await? else { return Ok(None) };
+        serde_json::from_str(&text).map(Some).with_context(|| format!("{FILE} is damaged"))
     }
 
-    /// Brings the file up to date, and returns its content.
-    pub(super) async fn save(&self, current: &CurrentCluster) -> Result<SavedCluster> {
+    /// Brings the file up to date.
+    pub(super) async fn save(&self, current: &SavedCluster) -> Result<()> {
         static WRITE_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         let _guard = WRITE_LOCK.lock().await;
-        // A damaged file is replaced.
-        let saved = self.saved_file().await?.and_then(|file| file.content.ok());
-        let merged = current.merged_with(saved.as_ref());
-        match saved {
+        let is_damaged = |why: &anyhow::Error| {
+            why.is::<serde_json::Error>()
+                || is_pgbackrest_error(why, PgBackRestError::is_undecryptable)
+        };
+        let saved = match self.saved_cluster().await {
+            Err(why) if is_damaged(&why) => None,
+            saved => saved?,
+        };
+        let mut next = current.clone();
+        if let Some(saved) = saved {
+            next = current.merged_with(&saved);
             // A former primary that resumes after a freeze must not overwrite its successor's file.
-            Some(saved) if saved.epoch > merged.epoch || saved == merged => Ok(saved),
-            _ => {
-                let merged = SavedCluster { saved_at: Some(now()), ..merged };
-                self.put(FILE, &serde_json::to_vec(&merged)?, &[]).await.map(|()| merged)
+            if saved.epoch > next.epoch || saved == next {
+                return Ok(());
             }
+        } else {
+            next.earlier_stanzas.extend(self.related_stanzas().await?);
         }
+        next.saved_at = now();
+        self.put(FILE, &serde_json::to_vec(&next)?, &[]).await
     }
 
     /// Records that the cluster has switched to another stanza or has disabled backups.
@@ -322,100 +272,140 @@ impl Repository {
         // After a major upgrade, the data directory no longer matches this stanza.
         self.put(FILE, &text, &["--reset-pg1-path"]).await
     }
-
-    /// Returns this stanza's settings, combined with the newest membership and access rules found
-    /// in any of the cluster's stanzas. `access_from` selects the access rules of a specific stanza
-    /// instead.
-    pub(super) async fn cluster_to_restore(
-        &self,
-        others: &[Repository],
-        access_from: Option<&str>,
-        host: &PostgresInstance,
-    ) -> Result<(SavedCluster, AccessSource)> {
-        let file = self.saved_file_or_trace().await?.context("the stanza no longer exists")?;
-        let own = file.content.as_ref().cloned().map_err(|why| {
-            anyhow!(
-                "could not read the saved cluster settings: {why:#}\nHINT: If the primary is \
-                 running, it will save them again. Otherwise, run `pgbackrest restore` manually, \
-                 followed by `pg_replica restore` without --from."
-            )
-        })?;
-        let mut files = vec![file];
-        for other in others {
-            if other.stanza.rsplit_once('-').is_some_and(|(name, _)| name == own.cluster) {
-                files.extend(other.saved_file_or_trace().await?);
-            }
-        }
-        with_newest_access(own, files, access_from, &authorities_of(host))
-    }
 }
 
-/// Updates `own` with the newest membership and access rules. `files` must have an entry for every
-/// stanza with this cluster name, including the stanza being restored.
-fn with_newest_access(
-    own: SavedCluster,
-    mut files: Vec<SavedFile>,
-    access_from: Option<&str>,
-    trusted_by_host: &BTreeSet<String>,
-) -> Result<(SavedCluster, AccessSource)> {
-    files.sort_by_key(|file| file.saved_at);
-    let readable = || files.iter().filter_map(|file| Some((file, file.content.as_ref().ok()?)));
-    let (newest_file, newest) = readable()
-        .filter(|(_, cluster)| cluster.id == own.id)
-        .max_by_key(|(_, cluster)| cluster.settings.version)
-        .context("could not read the saved cluster settings")?;
-    let mut restored = own;
-    restored.update_members(newest);
-    restored.has_outdated_backup_settings = newest.is_superseded;
+/// The files of the stanzas with one cluster name, keyed by stanza. An error means that a file is
+/// missing, damaged or encrypted with a different passphrase.
+type SavedFiles = BTreeMap<String, Result<SavedCluster>>;
 
-    let mut caveat =
-        newest.is_superseded.then(|| "the cluster has switched to another stanza".into());
-    for file in files.iter().filter(|file| file.saved_at >= newest_file.saved_at) {
-        let stanza = &file.stanza;
-        match &file.content {
-            Err(why) => {
-                caveat = Some(format!("the later stanza \"{stanza}\" could not be read"));
-                restored.has_outdated_backup_settings |= !why.is::<MissingFile>();
-            }
-            Ok(other) if other.id == newest.id => {}
-            // The other cluster may have replaced this one after an earlier restore, or may be a
-            // test copy.
-            Ok(other) => {
-                if newest.may_grant_more_than(other) {
-                    caveat = Some(format!(
-                        "a later cluster with the same name saved different access rules in stanza \
-                         \"{stanza}\""
-                    ));
+/// Returns `None` for a stanza that was never used, unless its file `is_needed`. A restored cluster
+/// leaves such a stanza if the operator discards it at once, to restore to another time.
+async fn read_file(
+    settings: &BTreeMap<String, String>,
+    stanza: &str,
+    is_needed: bool,
+) -> Result<Option<SavedCluster>> {
+    let repository = stanzas::open(settings, stanza)?;
+    let file = repository.saved_cluster().await?;
+    if file.is_none() && (is_needed || !backup_directories(&repository).await?.is_empty()) {
+        bail!("{FILE} is missing");
+    }
+    Ok(file)
+}
+
+impl SavedState {
+    /// Returns this stanza's settings, combined with the newest membership and access rules found
+    /// in any of the cluster's stanzas. `access_from` selects the access rules of a specific stanza
+    /// instead, and this function fails only if those cannot be read.
+    pub(super) async fn read(
+        settings: &BTreeMap<String, String>,
+        stanza: &str,
+        access_from: Option<&str>,
+        host: &PostgresInstance,
+    ) -> Result<Self> {
+        let read = async |name: String| {
+            let file = read_file(settings, &name, name == stanza).await;
+            Some((name, file.transpose()?))
+        };
+        let others = stanzas::open(settings, stanza)?.related_stanzas().await;
+        let names = others.iter().flatten().cloned().chain([stanza.to_owned()]);
+        let files = SavedFiles::from_iter(join_all(names.map(read)).await.into_iter().flatten());
+        let mut state = Self::of(stanza, &files, &authorities_of(host));
+        if let Err(why) = others {
+            state.distrust_access(None, format!("could not list the other stanzas: {why:#}"));
+        }
+        if let Some(name) = access_from {
+            state.take_access_from(name, &files)?;
+        }
+        Ok(state)
+    }
+
+    fn of(stanza: &str, files: &SavedFiles, trusted_by_host: &BTreeSet<String>) -> Self {
+        let own = match &files[stanza] {
+            Ok(own) => own,
+            Err(why) => return Self::unknown(stanza, format!("{why:#}")),
+        };
+        let readable = files.iter().filter_map(|(name, it)| Some((&**name, it.as_ref().ok()?)));
+        let (newest_stanza, newest) = readable
+            .filter(|(_, cluster)| cluster.id == own.id)
+            .max_by_key(|(_, cluster)| (cluster.settings.version, cluster.saved_at))
+            .unwrap_or((stanza, own));
+        let mut state = Self {
+            cluster: own.clone(),
+            unreadable: None,
+            access: AccessSource::Stanza { name: newest_stanza.into(), saved_at: newest.saved_at },
+            has_outdated_backup_settings: newest.is_superseded,
+        };
+        state.cluster.update_members(newest);
+        state.cluster.copy_access_from(newest);
+
+        let mut doubt =
+            newest.is_superseded.then(|| "the cluster has switched to another stanza".into());
+        let saved_at = |file: &Result<SavedCluster>| file.as_ref().ok().map(|it| it.saved_at);
+        for (name, file) in files.iter().sorted_by_key(|(_, file)| saved_at(file)) {
+            match file {
+                Err(_) if newest.earlier_stanzas.contains(name) => {}
+                Err(_) => {
+                    doubt = Some(format!("the later stanza \"{name}\" could not be read"));
+                    state.has_outdated_backup_settings = true;
                 }
-                if !other.authorities.is_disjoint(trusted_by_host) {
-                    restored.update_members(other);
+                Ok(other) if other.id == newest.id || other.saved_at < newest.saved_at => {}
+                // The other cluster may have replaced this one after an earlier restore, or may be
+                // a test copy.
+                Ok(other) => {
+                    if newest.may_grant_more_than(other) {
+                        doubt = Some(format!(
+                            "a later cluster with the same name saved different access rules in \
+                             stanza \"{name}\""
+                        ));
+                    }
+                    if !other.authorities.is_disjoint(trusted_by_host) {
+                        state.cluster.update_members(other);
+                    }
                 }
             }
+        }
+        if let Some(reason) = doubt {
+            state.distrust_access(Some(newest_stanza.into()), reason);
+        }
+        state
+    }
+
+    fn unknown(stanza: &str, why: String) -> Self {
+        let name = stanzas::cluster_of(stanza).to_owned();
+        let mut cluster = SavedCluster { cluster: name, ..SavedCluster::default() };
+        cluster.forget_access();
+        Self {
+            cluster,
+            unreadable: Some(why),
+            access: AccessSource::Unknown { known: None, reason: "they could not be read".into() },
+            has_outdated_backup_settings: false,
         }
     }
 
-    let (file, source) = match (access_from, caveat) {
-        (Some(name), _) => readable().find(|(file, _)| file.stanza == name).with_context(|| {
-            let names = readable().map(|(file, _)| &file.stanza).join(", ");
+    fn distrust_access(&mut self, known: Option<String>, reason: String) {
+        self.cluster.forget_access();
+        self.access = AccessSource::Unknown { known, reason };
+    }
+
+    fn take_access_from(&mut self, stanza: &str, files: &SavedFiles) -> Result<()> {
+        let source = files.get(stanza).and_then(|file| file.as_ref().ok()).with_context(|| {
+            let readable = files.iter().filter(|(_, file)| file.is_ok()).map(|(name, _)| name);
             format!(
-                "could not read access rules from stanza \"{name}\"\nHINT: Choose one of {names}."
+                "could not read access rules from stanza \"{stanza}\"\nHINT: Omit --access-from, \
+                 or choose a readable stanza ({}).",
+                readable.format(", ")
             )
-        })?,
-        (None, None) => (newest_file, newest),
-        (None, Some(reason)) => {
-            restored.forget_access();
-            return Ok((
-                restored,
-                AccessSource::Unknown { known: newest_file.stanza.clone(), reason },
-            ));
-        }
-    };
-    restored.copy_access_from(source);
-    Ok((restored, AccessSource::Stanza { name: file.stanza.clone(), saved_at: file.saved_at }))
+        })?;
+        self.cluster.copy_access_from(source);
+        self.access = AccessSource::Stanza { name: stanza.into(), saved_at: source.saved_at };
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use anyhow::anyhow;
     use pg_replica_protocol::control::AccessRole;
 
     use super::*;
@@ -424,12 +414,12 @@ mod tests {
     fn cluster(id: u64, version: u64, names: &[&str]) -> SavedCluster {
         let grant = Grant { role: AccessRole::Admin, token_hash: None };
         let hba = names.iter().map(|name| format!("host all {name} all trust")).collect();
-        let file = serde_json::json!({
-            "cluster": "main", "id": id, "epoch": 1, "system_id": null, "tablespaces": [],
-            "settings": Settings { version, hba, ..Settings::default() },
-            "grants": names.iter().map(|name| (name, &grant)).collect::<BTreeMap<_, _>>(),
-        });
-        serde_json::from_value(file).unwrap()
+        SavedCluster {
+            id: Some(ClusterId(id)),
+            settings: Settings { version, hba, ..Settings::default() },
+            grants: names.iter().map(|name| ((*name).to_owned(), grant.clone())).collect(),
+            ..SavedCluster::default()
+        }
     }
 
     /// Returns the names that still have access after the restore. The stanzas are named `0`, `1`
@@ -439,15 +429,14 @@ mod tests {
         later: Vec<Result<SavedCluster>>,
         access_from: Option<&str>,
     ) -> Vec<String> {
-        let file = |(at, content): (u64, _)| SavedFile {
-            stanza: at.to_string(),
-            saved_at: UnixTime(at),
-            content,
+        let file = |(at, content): (u64, Result<SavedCluster>)| {
+            (at.to_string(), content.map(|it| SavedCluster { saved_at: UnixTime(at), ..it }))
         };
-        let files = (0..).zip([Ok(own.clone())].into_iter().chain(later)).map(file).collect();
-        let (restored, _) = with_newest_access(own, files, access_from, &BTreeSet::new()).unwrap();
-        assert_eq!(restored.settings.hba.len(), restored.grants.len());
-        restored.grants.into_keys().collect()
+        let files = (0..).zip([Ok(own)].into_iter().chain(later)).map(file).collect();
+        let mut state = SavedState::of("0", &files, &BTreeSet::new());
+        access_from.into_iter().for_each(|name| state.take_access_from(name, &files).unwrap());
+        assert_eq!(state.cluster.settings.hba.len(), state.cluster.grants.len());
+        state.cluster.grants.into_keys().collect()
     }
 
     fn restored(own: SavedCluster, later: Vec<Result<SavedCluster>>) -> Vec<String> {
@@ -482,15 +471,16 @@ mod tests {
     }
 
     #[test]
-    fn all_failovers_since_the_last_save_count_as_lossy_if_one_of_them_was() {
-        let at = |epoch: u32| SavedCluster {
-            epoch: Epoch(epoch.into()),
-            timeline: Some(Timeline(epoch)),
-            ..cluster(1, 1, &[])
-        };
-        let current = CurrentCluster { cluster: at(5), last_lossy_epoch: Epoch(4) };
-        let lossy = current.merged_with(Some(&at(2))).lossy_timelines;
-        assert_eq!(lossy, [3, 4, 5].map(Timeline).into());
-        assert!(current.merged_with(Some(&at(4))).lossy_timelines.is_empty());
+    fn an_earlier_stanza_does_not_have_to_be_readable() {
+        let own = SavedCluster { earlier_stanzas: ["1".into()].into(), ..cluster(1, 2, &["bob"]) };
+        assert_eq!(restored(own, vec![Err(anyhow!("the old passphrase"))]), ["bob"]);
+    }
+
+    #[test]
+    fn only_local_logins_remain_if_the_file_is_damaged() {
+        let files = [("main-1".to_owned(), Err(anyhow!("damaged")))].into();
+        let state = SavedState::of("main-1", &files, &BTreeSet::new());
+        assert_eq!(state.cluster.access_file(UserFile::Hba), Some(ONLY_LOCAL_LOGINS));
+        assert_eq!(state.cluster.cluster, "main");
     }
 }

@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, bail};
 use parking_lot::{Mutex, MutexGuard};
@@ -15,18 +15,17 @@ use pg_replica_protocol::control::{BackupPlan, ControlState, Writes};
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::Role;
-use pg_replica_protocol::ids::Epoch;
+use pg_replica_protocol::ids::{Epoch, UnixTime, millis};
 use tokio::time::{Instant, sleep};
 
 use crate::OsClock;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{briefly_blocking, remove_file};
 use crate::postgres::operations::ManagedServer;
-use crate::postgres::process::session::REMOTE_TIMEOUT;
 
 use super::remaining_wal::has_stopped_without_successor;
 use super::repository::{Repository, config_text};
-use super::saved_cluster::CurrentCluster;
+use super::saved_cluster::SavedCluster;
 use super::schedule::Scheduler;
 
 /// How often the tasks poll the node's state.
@@ -86,8 +85,8 @@ impl BackupTasks {
         self.state.lock()
     }
 
-    /// Takes and verifies backups on the primary. On a standby, checks that the repository is
-    /// accessible, so that backups can continue after a failover.
+    /// Takes, expires and verifies backups on the primary. On a standby, checks that the
+    /// repository is accessible, so that backups can continue after a failover.
     pub(crate) async fn make_backups(self, board: Arc<StatusBoard>, backend: Arc<dyn Backend>) {
         let mut accepted_requests = (0, 0);
         loop {
@@ -253,29 +252,9 @@ impl BackupTasks {
         }
     }
 
-    pub(super) async fn current_cluster(
-        &self,
-        control: Arc<ControlState>,
-    ) -> Result<CurrentCluster> {
+    pub(super) async fn current_cluster(&self, control: Arc<ControlState>) -> Result<SavedCluster> {
         let tasks = self.clone();
-        briefly_blocking(move || Ok(CurrentCluster::read(tasks.instance(), &control))).await?
-    }
-
-    /// Like [`Self::current_cluster`], but also queries the databases' locales.
-    pub(super) async fn current_cluster_with_locales(
-        &self,
-        seen: &Snapshot,
-    ) -> Result<CurrentCluster> {
-        const LOCALES: &str =
-            "select distinct unnest(array[datcollate, datctype]) from pg_database";
-        let mut current = self.current_cluster(seen.control.clone()).await?;
-        // Backups must not depend on this query. The next check repeats it.
-        if let Ok(session) = self.server.session().await
-            && let Ok(rows) = session.rows(LOCALES, REMOTE_TIMEOUT).await
-        {
-            current.add_locales(rows.iter().filter_map(|row| row.text(0)));
-        }
-        Ok(current)
+        briefly_blocking(move || Ok(SavedCluster::current(tasks.instance(), &control))).await?
     }
 
     async fn supersede(self, previous: Arc<ControlState>) {
@@ -305,6 +284,12 @@ pub(super) async fn wait_until(board: &StatusBoard, condition: impl Fn(&Snapshot
     while !condition(&board.snapshot()) {
         OsClock.tick(TICK).await;
     }
+}
+
+/// Returns the current time. It is read through the C library, so that we see the same clock as
+/// PostgreSQL and pgBackRest.
+pub(super) fn now() -> UnixTime {
+    UnixTime(millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()))
 }
 
 pub(super) fn retry_pause(failures: u32) -> Duration {

@@ -2,33 +2,27 @@
 //!
 //! The data directory is staged under another name, but tablespaces have to be restored in place.
 //! Between two attempts, the operator may put the original tablespaces back, or remove ours. The
-//! record therefore identifies each directory that the restore has created by its creation time.
+//! record therefore holds the change time of each directory that the restore has created there.
+//! That time changes if the directory is replaced, or if `cp -a` or `rsync -a` copies over it.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
 
-use pg_replica_protocol::ids::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
 use crate::postgres::files::{remove_file, replace_file, sibling};
 
-/// A recovery that has started, because its backup was copied completely.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Recovery {
-    pub(super) stanza: String,
-    pub(super) backup: String,
-    pub(super) timeline: Timeline,
-    /// The target LSN, and whether it is inclusive. `None` for a standby, which replays all WAL.
-    pub(super) target: Option<(Lsn, bool)>,
-}
-
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct UnfinishedRestore {
-    /// The work directory and the tablespace directories, with their creation times.
-    directories: BTreeMap<PathBuf, SystemTime>,
-    pub(super) recovery: Option<Recovery>,
+    /// When the work directory was created.
+    created: Option<SystemTime>,
+    /// The tablespace directories, with their change times in seconds and nanoseconds.
+    directories: BTreeMap<PathBuf, (i64, i64)>,
+    /// The stanza and the options that pgBackRest was given.
+    pub(super) command: String,
 }
 
 impl UnfinishedRestore {
@@ -36,14 +30,14 @@ impl UnfinishedRestore {
     pub(super) fn load(work: &Path) -> Self {
         let text = fs::read(file(work)).unwrap_or_default();
         let record = serde_json::from_slice::<Self>(&text).ok();
-        record.filter(|record| record.owns(work)).unwrap_or_default()
+        record.filter(|record| record.created == created(work)).unwrap_or_default()
     }
 
     /// Applies a change to the stored record.
     pub(super) fn update(work: &Path, change: impl FnOnce(&mut Self)) -> io::Result<()> {
         let before = Self::load(work);
         let mut record = before.clone();
-        record.claim([work.to_owned()]);
+        record.created = created(work);
         change(&mut record);
         if record == before {
             return Ok(());
@@ -56,12 +50,12 @@ impl UnfinishedRestore {
     }
 
     pub(super) fn claim(&mut self, directories: impl IntoIterator<Item = PathBuf>) {
-        let with_time = |directory: PathBuf| created(&directory).map(|time| (directory, time));
+        let with_time = |directory: PathBuf| changed(&directory).map(|time| (directory, time));
         self.directories.extend(directories.into_iter().filter_map(with_time));
     }
 
     pub(super) fn owns(&self, directory: &Path) -> bool {
-        created(directory).is_some_and(|time| self.directories.get(directory) == Some(&time))
+        changed(directory).is_some_and(|time| self.directories.get(directory) == Some(&time))
     }
 
     pub(super) fn own_directories(&self) -> impl Iterator<Item = &PathBuf> {
@@ -75,4 +69,8 @@ fn file(work: &Path) -> PathBuf {
 
 fn created(path: &Path) -> Option<SystemTime> {
     fs::metadata(path).and_then(|metadata| metadata.created()).ok()
+}
+
+fn changed(path: &Path) -> Option<(i64, i64)> {
+    fs::metadata(path).ok().map(|metadata| (metadata.ctime(), metadata.ctime_nsec()))
 }

@@ -341,11 +341,6 @@ pub(crate) fn text(
     Ok(text)
 }
 
-/// Formats parameters as the lines of a configuration file.
-pub(crate) fn lines(parameters: &BTreeMap<String, String>) -> String {
-    parameters.iter().map(|(name, value)| format!("{name} = {}\n", quoted(value))).collect()
-}
-
 /// Quotes a value for a PostgreSQL configuration file. Newlines are escaped, so that a value cannot
 /// inject another setting.
 pub(crate) fn quoted(value: &str) -> String {

@@ -26,7 +26,8 @@ use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 use crate::postgres::wal::waldump::WalReader;
 
-use super::roles::create_roles;
+use super::restore::RECOVERY_FILE;
+use super::roles::adopt_roles;
 use super::{check_startable, unneeded_file};
 
 /// Where Debian keeps `postgresql.conf`, in a directory per version and cluster.
@@ -76,8 +77,7 @@ pub async fn adopt(
     if !is_standby {
         // The roles are created in single-user mode, which does not support standby mode.
         remove_file(&signal).with_context(cannot_prepare)?;
-        let single_user = instance.server_command(&["--single"]);
-        create_roles(instance, single_user).await?;
+        adopt_roles(instance).await?;
     }
     // These changes come last, so that the user can still start the server as before if one of the
     // steps above fails.
@@ -92,6 +92,7 @@ pub async fn adopt(
     let mut epochs = TimelineEpochs::read(&instance.data).with_context(cannot_prepare)?;
     epochs.is_adopted = true;
     epochs.write(&instance.data).with_context(cannot_prepare)?;
+    remove_file(&instance.data.join(RECOVERY_FILE)).with_context(cannot_prepare)?;
     sync_file_system(instance.data.clone()).await.with_context(cannot_prepare)?;
     Ok(Adopted { system_id: control.system_id, timeline, is_standby, is_missing_commits, kept })
 }

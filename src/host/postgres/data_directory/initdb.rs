@@ -56,8 +56,11 @@ pub(crate) async fn initdb(
         // The user's options come last, so that they override ours.
         .args(&instance.initdb_options);
     progress.watch(&new, run(command)).await?;
-    let mut single_user = instance.command("postgres");
-    single_user.args(["--single", "-D"]).arg(&new);
+    let single_user = || {
+        let mut command = instance.command("postgres");
+        command.args(["--single", "-D"]).arg(&new);
+        command
+    };
     create_roles(instance, single_user).await?;
     TimelineEpochs::of_new_cluster(cluster, epoch).write(&new).map_err(transient)?;
     let new_instance = PostgresInstance { data: new.clone(), ..instance.clone() };

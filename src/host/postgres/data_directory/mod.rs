@@ -16,6 +16,7 @@ pub(super) mod restore;
 pub(super) mod retained;
 pub(super) mod rewind;
 pub(super) mod roles;
+mod single_user;
 pub(super) mod tablespaces;
 pub(super) mod unfinished_rewind;
 pub(super) mod unlogged;

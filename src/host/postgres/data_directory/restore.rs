@@ -5,59 +5,68 @@
 //! timelines. Recovery is therefore performed before the node starts, by a temporary server that
 //! rejects all clients.
 
-use anyhow::{Context, bail};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
-use std::{fs, io};
+use std::{fmt, fs, io};
 
+use anyhow::{Context, Result, bail, ensure};
+use pg_replica_protocol::ids::{Lsn, Timeline};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::postgres::configuration::hba;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::settings::value_in;
 use crate::postgres::files::{remove_file, replace_file, sync_file_system};
+use crate::postgres::process::kill::{KillReason, kill_server_blocking};
+use crate::postgres::process::server::remove_stale_locks;
 use crate::postgres::process::{POLL_INTERVAL, server_log};
 use crate::postgres::programs::error_lines;
 use crate::postgres::wal::completeness;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
+use crate::postgres::wal::waldump::WalReader;
 
 use super::adopt::check_stopped;
-use super::roles::run_single_user;
+use super::single_user::{ANY_DATABASE, run_single_user};
 use super::{check_startable, unfinished_rewind, volumes};
 
-/// Where `pg_replica restore` and backup tools write recovery settings.
+/// Where backup tools write recovery settings.
 const SETTINGS_FILE: &str = "postgresql.auto.conf";
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Exists in the data directory from the start of a recovery until the directory is adopted or is a
+/// standby. It holds the position in the server log at which the recovery started.
+pub(super) const RECOVERY_FILE: &str = "pg_replica.recovery";
 
 /// What PostgreSQL logs if there is no WAL left and the target was not reached.
 const TARGET_NOT_REACHED: &str = "recovery ended before configured recovery target was reached";
+const LAST_COMMIT: &str = "last completed transaction was at log time ";
 
-/// What PostgreSQL logs if the backup needs WAL that was abandoned in a failover.
-const OTHER_TIMELINE: [&str; 3] =
-    ["FATAL:  requested timeline", "WAL ends before", "before consistent recovery point"];
-
-/// The recovery settings. At most one target may be set. Their order matters, because setting a
-/// target to an empty string also clears any target that was set earlier.
-const SETTINGS: [&str; 8] = [
-    "restore_command",
-    "recovery_target_timeline",
-    "recovery_target_inclusive",
+/// The recovery targets, of which at most one may be set.
+const TARGETS: [&str; 5] = [
     "recovery_target",
     "recovery_target_name",
     "recovery_target_xid",
     "recovery_target_lsn",
     "recovery_target_time",
 ];
+/// The other recovery settings, and their defaults.
+const OTHER_SETTINGS: [(&str, &str); 3] = [
+    ("restore_command", ""),
+    ("recovery_target_timeline", "latest"),
+    ("recovery_target_inclusive", "on"),
+];
 
 /// Overrides for the settings inherited from the member where the backup was taken.
-const OVERRIDES: [(&str, &str); 12] = [
+const OVERRIDES: [(&str, &str); 16] = [
     ("max_logical_replication_workers", "0"),
     ("log_min_messages", "warning"),
+    ("lc_messages", "C"),
     ("recovery_target_action", "promote"),
+    ("recovery_min_apply_delay", "0"),
+    ("recovery_end_command", ""),
+    ("archive_cleanup_command", ""),
     ("hot_standby", "off"),
     ("archive_mode", "off"),
     ("listen_addresses", ""),
@@ -87,86 +96,264 @@ pub enum Purpose {
     Standby,
 }
 
-/// Recovers the backup in the instance's data directory. The settings in `wanted` override those
-/// written by the backup tool, and `report` receives progress messages. Returns the time of the
-/// last replayed commit, or `None` if nothing was committed after the backup.
+/// The settings that tell PostgreSQL where to find WAL, and where to stop.
+#[derive(Clone, Debug)]
+pub struct RecoverySettings(BTreeMap<&'static str, String>);
+
+impl RecoverySettings {
+    /// Reads the settings that a backup tool has written.
+    #[must_use]
+    pub fn read(instance: &PostgresInstance) -> Self {
+        Self::parse(&instance.read_text(&instance.data.join(SETTINGS_FILE)).unwrap_or_default())
+    }
+
+    fn parse(text: &str) -> Self {
+        let value = |(name, default): (&'static str, &str)| {
+            let value = value_in(text, name);
+            (name, if value.is_empty() { default.to_owned() } else { value })
+        };
+        let targets = TARGETS.map(|name| (name, ""));
+        Self(targets.into_iter().chain(OTHER_SETTINGS).map(value).collect())
+    }
+
+    /// Overrides a setting. A recovery target replaces any other target.
+    pub fn set(&mut self, name: &'static str, value: String) {
+        if TARGETS.contains(&name) {
+            self.0.extend(TARGETS.map(|target| (target, String::new())));
+        }
+        self.0.insert(name, value);
+    }
+
+    pub(crate) fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    /// Whether recovery stops at a target, rather than at the end of the WAL.
+    #[must_use]
+    pub fn has_target(&self) -> bool {
+        TARGETS.iter().any(|name| !self.get(name).is_empty())
+    }
+}
+
+/// Where a recovery has ended.
+#[derive(Clone, Debug)]
+pub struct Recovered {
+    /// The timeline of the last replayed record.
+    pub(crate) timeline: Timeline,
+    /// The timeline that recovery was heading for. It may begin after `end`.
+    pub(crate) target_timeline: Timeline,
+    pub(crate) end: Lsn,
+    pub(crate) segment_bytes: u64,
+    /// The time of the last replayed commit, as PostgreSQL has logged it.
+    pub(crate) last_commit: Option<String>,
+}
+
+impl fmt::Display for Recovered {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "up to {} on timeline {}; ", self.end, self.timeline.0)?;
+        match &self.last_commit {
+            Some(time) => write!(f, "the last replayed commit was at {time}"),
+            None => f.write_str("no commit was replayed after the start of the backup"),
+        }
+    }
+}
+
+/// Whether the data directory holds a database that no cluster has started since its restore.
+#[must_use]
+pub fn is_unused(instance: &PostgresInstance) -> bool {
+    let is_only_adopted = |epochs: TimelineEpochs| epochs.is_adopted && !epochs.has_any();
+    instance.data.join(RECOVERY_FILE).exists()
+        || TimelineEpochs::read(&instance.data).is_ok_and(is_only_adopted)
+}
+
+/// Recovers the backup in the instance's data directory, and passes PostgreSQL's messages to
+/// `report`. After a failure or an interruption, it can be called again.
 pub async fn restore(
     instance: &PostgresInstance,
     purpose: Purpose,
-    wanted: &[(&'static str, String)],
-    mut report: impl FnMut(&str),
-) -> anyhow::Result<Option<String>> {
+    settings: &RecoverySettings,
+    report: impl Fn(&str),
+) -> Result<Recovered> {
+    let marker = instance.data.join(RECOVERY_FILE);
+    let earlier_log = fs::read_to_string(&marker).ok().and_then(|text| text.parse().ok());
+    if earlier_log.is_some() {
+        kill_server_blocking(&instance.data, KillReason::LeftoverTemporaryServer);
+    }
     check_stopped(instance)?;
     let data = instance.data.display();
-    let signal = instance.data.join("recovery.signal");
-    let standby_signal = instance.data.join("standby.signal");
-    let label = instance.data.join("backup_label");
-    if !signal.exists() && !label.exists() {
-        bail!(
-            "{data} does not contain a freshly restored backup (neither backup_label nor \
-             recovery.signal exists); copy the backup into this directory first, or use --from"
-        );
-    }
-    let arguments = arguments(instance, purpose, wanted)?;
     let cannot_prepare = || format!("could not prepare {data}");
+    let is_fresh = ["recovery.signal", "backup_label"].iter().any(|it| has_file(instance, it));
+    ensure!(
+        is_fresh || earlier_log.is_some(),
+        "{data} does not contain a freshly restored backup (neither backup_label nor \
+         recovery.signal exists); copy the backup into this directory first, or use --from"
+    );
+    let arguments = arguments(instance, purpose, settings);
     // These marker files are stale now that the backup has replaced the data directory.
     unfinished_rewind::remove(&instance.data).with_context(cannot_prepare)?;
     volumes::forget(&instance.data).with_context(cannot_prepare)?;
     completeness::set_complete(&instance.data).with_context(cannot_prepare)?;
     check_startable(instance)?;
     instance.prepare().with_context(cannot_prepare)?;
-    hba::write(instance, false).with_context(cannot_prepare)?;
-    if purpose == Purpose::NewCluster {
-        remove_file(&instance.data.join(timeline_epochs::FILE)).with_context(cannot_prepare)?;
-    }
-    replace_file(&signal, b"").with_context(cannot_prepare)?;
-    remove_file(&standby_signal).with_context(cannot_prepare)?;
-    remove_file(&instance.data.join("postmaster.pid")).with_context(cannot_prepare)?;
 
-    let log_from = server_log::length(instance);
-    let server = start(instance, &arguments).context("could not run postgres")?;
-    let exited_early = recover(instance, server, log_from, &mut report).await?;
-    let text = server_log::read_since(&instance.server_log(), log_from);
-    let reached_end = text.contains(TARGET_NOT_REACHED);
-    let last_commit = text.lines().rev().find_map(|line| {
-        line.split_once("last completed transaction was at log time ").map(|(_, time)| time.into())
-    });
-    match purpose {
-        Purpose::Standby if reached_end => {
-            add_epochs(instance).with_context(cannot_prepare)?;
-            completeness::set_restored(&instance.data).with_context(cannot_prepare)?;
-            replace_file(&standby_signal, b"").with_context(cannot_prepare)?;
-            remove_file(&signal).with_context(cannot_prepare)?;
+    let mut log = RecoveryLog::starting_at(server_log::length(instance));
+    if !is_fresh && has_left_recovery(instance).await? {
+        log = RecoveryLog::starting_at(earlier_log.unwrap_or_default());
+        log.read(instance, purpose, |_| {});
+    } else {
+        ensure!(
+            !settings.get("restore_command").is_empty(),
+            "restore_command is not set, so PostgreSQL cannot read the archive; specify \
+             --restore-command, or have the backup tool write the setting to {SETTINGS_FILE}"
+        );
+        prepare_recovery(instance, purpose, log.position).with_context(cannot_prepare)?;
+        let server = start(instance, &arguments).context("could not run postgres")?;
+        let is_promoted = await_end(instance, server, || log.read(instance, purpose, &report));
+        let has_succeeded = match (purpose, is_promoted.await?) {
+            (Purpose::NewCluster, is_promoted) => is_promoted,
+            (Purpose::Standby, _) => log.has_run_out_of_wal,
+        };
+        if !has_succeeded {
+            bail!(log.failure());
         }
-        Purpose::NewCluster if !exited_early => {
+    }
+
+    let recovered = find_end(instance, purpose, log.last_commit).await?;
+    match purpose {
+        Purpose::Standby => finish_standby(instance).with_context(cannot_prepare)?,
+        Purpose::NewCluster => {
             for warning in finish_new_database(instance, &arguments).await? {
                 report(&format!("WARNING: {warning}"));
             }
         }
-        Purpose::NewCluster | Purpose::Standby => {
-            bail!(failure(instance, &text, last_commit));
-        }
     }
     sync_file_system(instance.data.clone()).await.with_context(cannot_prepare)?;
-    Ok(last_commit)
+    Ok(recovered)
 }
 
-fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) -> String {
-    if OTHER_TIMELINE.iter().any(|sign| log.contains(sign)) {
-        return "the target timeline does not include this backup; restore an earlier one".into();
+/// The access rules of the temporary server.
+fn hba_file(instance: &PostgresInstance) -> PathBuf {
+    instance.home.join("recovery.hba")
+}
+
+fn has_file(instance: &PostgresInstance, name: &str) -> bool {
+    instance.data.join(name).exists()
+}
+
+async fn has_left_recovery(instance: &PostgresInstance) -> Result<bool> {
+    let control = ControlFile::read(instance).await?;
+    Ok(control.crashed || (control.clean && !control.in_recovery))
+}
+
+fn prepare_recovery(
+    instance: &PostgresInstance,
+    purpose: Purpose,
+    log_position: u64,
+) -> io::Result<()> {
+    let file = |name: &str| instance.data.join(name);
+    replace_file(&file("recovery.signal"), b"")?;
+    if purpose == Purpose::NewCluster {
+        remove_file(&file(timeline_epochs::FILE))?;
     }
-    if !log.contains(TARGET_NOT_REACHED) {
-        let why = error_lines(log);
-        let file = instance.server_log();
-        return format!("recovery failed: {why}; see the log in {}", file.display());
+    replace_file(&file(RECOVERY_FILE), log_position.to_string().as_bytes())?;
+    replace_file(&hba_file(instance), b"local all all reject\n")?;
+    remove_file(&file("standby.signal"))?;
+    remove_stale_locks(instance)
+}
+
+/// What the temporary server has logged so far.
+struct RecoveryLog {
+    position: u64,
+    last_commit: Option<String>,
+    has_run_out_of_wal: bool,
+    /// The lines that explain why the server has exited.
+    errors: String,
+}
+
+impl RecoveryLog {
+    fn starting_at(position: u64) -> Self {
+        Self { position, last_commit: None, has_run_out_of_wal: false, errors: String::new() }
     }
-    let end = last_commit.map_or("no commits were archived after the backup".into(), |last| {
-        format!("the last archived commit was at {last}")
-    });
-    format!(
-        "the archive ends before the target ({end}); omit the target to restore to the end of the \
-         archive"
-    )
+
+    fn read(&mut self, instance: &PostgresInstance, purpose: Purpose, report: impl Fn(&str)) {
+        loop {
+            let (text, next) = server_log::read_lines(&instance.server_log(), self.position);
+            if text.is_empty() {
+                return;
+            }
+            self.position = next;
+            for line in text.lines() {
+                if let Some((_, time)) = line.split_once(LAST_COMMIT) {
+                    self.last_commit = Some(time.into());
+                }
+                if line.contains("FATAL:") || line.contains("PANIC:") {
+                    self.errors += &format!("{line}\n");
+                }
+                self.has_run_out_of_wal |= line.contains(TARGET_NOT_REACHED);
+                // A standby's recovery is meant to end with this error.
+                if purpose == Purpose::NewCluster || !self.has_run_out_of_wal {
+                    report(line);
+                }
+            }
+        }
+    }
+
+    fn failure(&self) -> String {
+        if !self.has_run_out_of_wal {
+            return format!("recovery failed: {}", error_lines(&self.errors));
+        }
+        let end = match &self.last_commit {
+            Some(time) => format!("The last replayed commit was at {time}."),
+            None => "No commit was replayed.".into(),
+        };
+        format!(
+            "{TARGET_NOT_REACHED}\nDETAIL: {end}\nHINT: Choose another target, backup or timeline. \
+             Without a target, recovery continues to the end of the archive."
+        )
+    }
+}
+
+async fn find_end(
+    instance: &PostgresInstance,
+    purpose: Purpose,
+    last_commit: Option<String>,
+) -> Result<Recovered> {
+    let control = ControlFile::read(instance).await?;
+    let segment_bytes = control.segment_bytes;
+    if purpose == Purpose::Standby {
+        let timeline = newest_with_wal(&instance.data).max(control.timeline);
+        let start = TimelineHistory::read(&instance.data, timeline)?.start_lsn();
+        let wal = WalReader::new(instance, segment_bytes);
+        let end = wal.end_of_wal(timeline, control.checkpoint, start.unwrap_or_default()).await;
+        let end = end.unwrap_or(control.min_recovery_point.1);
+        return Ok(Recovered {
+            timeline,
+            target_timeline: timeline,
+            end,
+            segment_bytes,
+            last_commit,
+        });
+    }
+    // The promotion has added the target timeline to the history, even if recovery stopped before
+    // that timeline began.
+    let history = TimelineHistory::read(&instance.data, control.timeline)?;
+    let last = history.switches.last().context("the server was not promoted")?;
+    let reached = history.switches.iter().find(|it| it.lsn >= last.lsn).unwrap_or(last);
+    Ok(Recovered {
+        timeline: reached.timeline,
+        target_timeline: last.timeline,
+        end: last.lsn,
+        segment_bytes,
+        last_commit,
+    })
+}
+
+fn finish_standby(instance: &PostgresInstance) -> io::Result<()> {
+    add_epochs(&instance.data)?;
+    completeness::set_restored(&instance.data)?;
+    replace_file(&instance.data.join("standby.signal"), b"")?;
+    remove_file(&instance.data.join(RECOVERY_FILE))?;
+    remove_file(&instance.data.join("recovery.signal"))
 }
 
 /// Disables archiving and subscriptions in the restored database, and returns PostgreSQL's
@@ -176,76 +363,53 @@ fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) 
 async fn finish_new_database(
     instance: &PostgresInstance,
     arguments: &[String],
-) -> anyhow::Result<Vec<String>> {
+) -> Result<Vec<String>> {
     let file = instance.data.join(SETTINGS_FILE);
     let text = instance.read_text(&file)? + "\narchive_mode = 'off'\narchive_command = ''\n";
     replace_file(&file, text.as_bytes())?;
 
-    let mut single_user = instance.command("postgres");
-    single_user.args(["--single", "-D"]).arg(&instance.data).args(arguments);
-    single_user.args(["--default_transaction_read_only=off", "--search_path=pg_catalog"]);
+    let server = || {
+        let mut command = instance.command("postgres");
+        command.args(["--single", "-D"]).arg(&instance.data).args(arguments);
+        command
+    };
     let sql = [DISABLE_SUBSCRIPTIONS, WARN_OF_INVALID_DATABASES].concat();
-    Ok(run_single_user(single_user, &sql, "prepare the recovered database").await?)
+    let what = "prepare the recovered database";
+    Ok(run_single_user(instance, server, &ANY_DATABASE, &sql, what).await?)
 }
 
-fn add_epochs(instance: &PostgresInstance) -> io::Result<()> {
-    let mut epochs = TimelineEpochs::read(&instance.data)?;
-    let newest = newest_with_wal(&instance.data);
-    epochs.add_by_number(&TimelineHistory::read(&instance.data, newest)?);
-    epochs.write(&instance.data)
+fn add_epochs(data: &Path) -> io::Result<()> {
+    let mut epochs = TimelineEpochs::read(data)?;
+    epochs.add_by_number(&TimelineHistory::read(data, newest_with_wal(data))?);
+    epochs.write(data)
 }
 
-/// The server's arguments. They take precedence over all configuration files.
+/// The server's arguments. They take precedence over all configuration files. The local parameters
+/// are included because this host may have less memory than the original host.
 fn arguments(
     instance: &PostgresInstance,
     purpose: Purpose,
-    wanted: &[(&'static str, String)],
-) -> anyhow::Result<Vec<String>> {
-    let file = instance.data.join(SETTINGS_FILE);
-    let text = fs::read_to_string(&file).unwrap_or_default();
-    let has_target = wanted.iter().any(|(name, _)| is_target(name)) || purpose == Purpose::Standby;
-    let mut settings = SETTINGS.map(|name| {
-        let wanted = wanted.iter().find(|(other, _)| *other == name);
-        let value = match wanted {
-            Some((_, value)) => value.clone(),
-            None if has_target && is_target(name) => String::new(),
-            None => value_in(&text, name),
-        };
-        (name, value)
-    });
-    if settings[0].1.is_empty() {
-        bail!(
-            "restore_command is not set, so PostgreSQL cannot read the archive; specify \
-             --restore-command, or have the backup tool write the setting to {}",
-            file.display()
-        );
-    }
-    if settings[1].1.is_empty() {
-        "latest".clone_into(&mut settings[1].1);
-    }
-    if settings[2].1.is_empty() {
-        "on".clone_into(&mut settings[2].1);
-    }
+    settings: &RecoverySettings,
+) -> Vec<String> {
+    let mut settings = settings.clone();
     if purpose == Purpose::Standby {
         // This target is unreachable, so the server replays all WAL and exits without being
         // promoted.
-        "FFFFFFFF/FFFFFFFF".clone_into(&mut settings[6].1);
+        settings.set("recovery_target_lsn", "FFFFFFFF/FFFFFFFF".into());
     }
+    let mut settings = Vec::from_iter(settings.0);
     // Empty values go first, because an empty target clears any target that precedes it.
     settings.sort_by_key(|(_, value)| !value.is_empty());
+    let local = instance.parameters.iter().map(|(name, value)| (name.as_str(), value.clone()));
+    let overrides = OVERRIDES.map(|(name, value)| (name, value.to_owned()));
     let own = [
+        ("data_directory", instance.data.display().to_string()),
         ("port", instance.port.to_string()),
         ("unix_socket_directories", instance.socket_directory().display().to_string()),
-        ("hba_file", instance.hba_file().display().to_string()),
+        ("hba_file", hba_file(instance).display().to_string()),
     ];
-    let overrides = OVERRIDES.map(|(name, value)| (name, value.to_owned()));
-    let all = overrides.into_iter().chain(own).chain(settings);
-    Ok(all.flat_map(|(name, value)| ["-c".into(), format!("{name}={value}")]).collect())
-}
-
-fn is_target(name: &str) -> bool {
-    name.starts_with("recovery_target")
-        && !matches!(name, "recovery_target_timeline" | "recovery_target_inclusive")
+    let all = local.chain(overrides).chain(own).chain(settings);
+    all.flat_map(|(name, value)| ["-c".into(), format!("{name}={value}")]).collect()
 }
 
 fn start(instance: &PostgresInstance, arguments: &[String]) -> io::Result<Child> {
@@ -256,41 +420,29 @@ fn start(instance: &PostgresInstance, arguments: &[String]) -> io::Result<Child>
     command.kill_on_drop(true).spawn()
 }
 
-/// Waits for recovery to finish, and then shuts the server down. Returns `true` if the server
+/// Waits for recovery to finish, and then shuts the server down. Returns `false` if the server
 /// exited during recovery, or if the shutdown failed.
-async fn recover(
+async fn await_end(
     instance: &PostgresInstance,
     mut server: Child,
-    log_from: u64,
-    report: &mut impl FnMut(&str),
-) -> anyhow::Result<bool> {
-    let mut reported = Instant::now();
+    mut read_log: impl FnMut(),
+) -> Result<bool> {
     loop {
-        if server.try_wait()?.is_some() {
-            return Ok(true);
+        let has_exited = server.try_wait()?.is_some();
+        read_log();
+        if has_exited {
+            return Ok(false);
         }
         // PostgreSQL removes recovery.signal shortly before recovery finishes. While that file
         // exists, the control file may still show the state of the primary at the time of the
         // backup. Note that `crashed` is also true for a running primary.
-        let is_promoted = !instance.data.join("recovery.signal").exists()
-            && ControlFile::read(instance).await?.crashed;
-        if is_promoted {
+        if !has_file(instance, "recovery.signal") && ControlFile::read(instance).await?.crashed {
+            read_log();
             let process = server.id().and_then(|id| Pid::from_raw(id.cast_signed()));
             if let Some(process) = process {
                 kill_process(process, Signal::INT)?;
             }
-            let status = server.wait().await?;
-            return Ok(!status.success());
-        }
-        if reported.elapsed() > REPORT_INTERVAL {
-            reported = Instant::now();
-            let text = server_log::read_since(&instance.server_log(), log_from);
-            let file = text.lines().rev().find_map(|line| {
-                line.split_once("restored log file ").map(|(_, file)| file.to_owned())
-            });
-            let what =
-                file.map_or("waiting for the archive".into(), |it| format!("replaying {it}"));
-            report(&what);
+            return Ok(server.wait().await?.success());
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -304,8 +456,13 @@ mod tests {
     fn the_settings_of_a_backup_tool_are_read() {
         let text = "# Removed by pgBackRest: # restore_command = 'old'\n\
                     restore_command = 'tool ''x'' %f \"%p\"'\nrecovery_target_time = '2026'\n";
-        assert_eq!(value_in(text, "restore_command"), "tool 'x' %f \"%p\"");
-        assert_eq!(value_in(text, "recovery_target_time"), "2026");
-        assert_eq!(value_in(text, "recovery_target_lsn"), "");
+        let mut settings = RecoverySettings::parse(text);
+        assert_eq!(settings.get("restore_command"), "tool 'x' %f \"%p\"");
+        assert_eq!(settings.get("recovery_target_time"), "2026");
+        assert_eq!(settings.get("recovery_target_timeline"), "latest");
+
+        settings.set("recovery_target_name", "before".into());
+        assert_eq!(settings.get("recovery_target_time"), "");
+        assert!(settings.has_target());
     }
 }

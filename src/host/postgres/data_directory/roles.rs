@@ -3,21 +3,17 @@
 //! These roles are replicated like any others, so a single `ALTER ROLE` or a restored dump changes
 //! them on every member. The node on the primary reverts such changes.
 
-use std::process::Stdio;
 use std::time::Duration;
 
-use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
-use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE};
-use crate::postgres::files::transient;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError};
-use crate::postgres::programs::error_lines;
 
 use super::QUERY_TIMEOUT;
+use super::single_user::{ANY_DATABASE, run_single_user};
 
 /// The functions that `pg_rewind` calls to read files on the source server.
 const FUNCTIONS: [&str; 4] = [
@@ -195,52 +191,37 @@ fn grants(database: &str) -> String {
     )
 }
 
-/// Creates the roles in a stopped database cluster, or restores them as [`Roles::restore`] does.
-/// `single_user` is a `postgres --single` command, so no client can connect in the meantime.
+const CREATE_ROLES: &str = "create the roles that pg_replica needs";
+
+/// Creates the roles and their privileges after `initdb`. `server` builds a `postgres --single`
+/// command.
 pub(super) async fn create_roles(
     instance: &PostgresInstance,
-    single_user: Command,
+    server: impl Fn() -> Command,
 ) -> Result<(), PostgresError> {
-    let what = format!("create the roles {NODE_ROLE} and {REPLICATION_ROLE}");
-    let warnings = run_single_user(single_user, &statements_for_roles(instance), &what).await?;
+    let sql = statements_for_roles(instance);
+    run_single_user(instance, server, &DATABASES[..1], &sql, CREATE_ROLES).await.map(drop)
+}
+
+/// Creates the roles in an existing database cluster, or restores them as [`Roles::restore`] does.
+/// Their privileges belong to a database that may not exist, so the first primary grants those.
+pub(super) async fn adopt_roles(instance: &PostgresInstance) -> Result<(), PostgresError> {
+    let server = || instance.server_command(&["--single"]);
+    let sql = transaction(instance, "");
+    let warnings = run_single_user(instance, server, &ANY_DATABASE, &sql, CREATE_ROLES).await?;
     for warning in warnings.iter().filter(|warning| warning.contains(RESERVED_NAME)) {
         tracing::warn!("{warning}");
     }
     Ok(())
 }
 
-/// Runs `sql` in `postgres --single`, and returns the server's warnings.
-pub(crate) async fn run_single_user(
-    mut single_user: Command,
-    sql: &str,
-    what: &str,
-) -> Result<Vec<String>, PostgresError> {
-    single_user
-        .arg("-j")
-        .arg(DATABASES[0])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true);
-    let mut child = single_user.spawn().map_err(transient)?;
-    if let Some(mut pipe) = child.stdin.take() {
-        // With -j, a statement ends with a semicolon and an empty line.
-        let sql = sql.replace(";\n", ";\n\n");
-        pipe.write_all(sql.as_bytes()).await.map_err(transient)?;
-    }
-    let output = child.wait_with_output().await.map_err(transient)?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    if !output.status.success() || stderr.contains("ERROR:") {
-        let why = error_lines(&stderr);
-        return Err(PostgresError::Transient(diagnostic!("could not {}: {}", what, why)));
-    }
-    let warnings = stderr.lines().filter_map(|line| line.split_once("WARNING:  "));
-    Ok(warnings.map(|(_, warning)| warning.to_owned()).collect())
-}
-
 /// The SQL that creates the roles. It must be run by a superuser in the `postgres` database.
 #[must_use]
 pub fn statements_for_roles(instance: &PostgresInstance) -> String {
+    transaction(instance, &grants(DATABASES[0]))
+}
+
+fn transaction(instance: &PostgresInstance, grants: &str) -> String {
     let Roles { all } = Roles::of(instance);
     let create = |role: &OwnRole| {
         format!(
@@ -256,8 +237,7 @@ pub fn statements_for_roles(instance: &PostgresInstance) -> String {
     };
     // Use a single transaction, because each commit costs an fsync.
     format!(
-        "begin;\nset local search_path = pg_catalog, pg_temp;\n{}{}commit;\n",
-        all.iter().map(create).collect::<String>(),
-        grants(DATABASES[0])
+        "begin;\nset local search_path = pg_catalog, pg_temp;\n{}{grants}commit;\n",
+        all.iter().map(create).collect::<String>()
     )
 }

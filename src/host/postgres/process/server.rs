@@ -90,7 +90,7 @@ pub(crate) async fn start(
 
 /// A killed server leaves lock files behind. If its PID has been reused, PostgreSQL refuses to
 /// start for as long as the other process exists.
-fn remove_stale_locks(instance: &PostgresInstance) -> std::io::Result<()> {
+pub(crate) fn remove_stale_locks(instance: &PostgresInstance) -> std::io::Result<()> {
     if is_running(&instance.data) {
         return Ok(());
     }

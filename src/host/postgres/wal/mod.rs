@@ -3,7 +3,6 @@
 pub(super) mod archive;
 pub(super) mod completeness;
 pub(super) mod control_file;
-pub(super) mod records;
 pub(super) mod timeline_epochs;
 pub(super) mod timeline_history;
 pub(super) mod waldump;

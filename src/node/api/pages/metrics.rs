@@ -77,22 +77,15 @@ impl MetricsPage<'_> {
         let last = backup.map(|it| it.last_at.unwrap_or_default().0 / 1_000);
         out.optional_gauge("pg_replica_last_backup_timestamp_seconds", help, last);
 
-        let window = backup.and_then(|it| it.recovery_window.as_ref());
-        let help = "Unix time of the earliest possible recovery target.";
-        let start = window.map(|it| it.from.0 / 1_000);
-        out.optional_gauge("pg_replica_recovery_window_start_timestamp_seconds", help, start);
-        let help = "Unix time of the latest possible recovery target.";
-        let end = window.map(|it| it.to.0 / 1_000);
-        out.optional_gauge("pg_replica_recovery_window_end_timestamp_seconds", help, end);
-        let help = "Number of gaps in the recovery window. You cannot restore to a point within a \
-                    gap.";
-        out.optional_gauge("pg_replica_recovery_window_gaps", help, window.map(|it| it.gaps.len()));
-        let help = "Unix time at which the recovery window was last verified.";
-        let verified = window.map(|it| it.verified_at.0 / 1_000);
-        out.optional_gauge("pg_replica_recovery_window_verified_timestamp_seconds", help, verified);
+        let verification = backup.and_then(|it| it.verification.as_ref());
+        let help = "Unix time at which the last `pgbackrest verify` finished.";
+        let at = verification.map(|it| it.at.0 / 1_000);
+        out.optional_gauge("pg_replica_last_verify_timestamp_seconds", help, at);
+        let help = "1 if the last `pgbackrest verify` found no errors.";
+        out.optional_gauge("pg_replica_last_verify_ok", help, verification.map(|it| it.is_ok));
         let help = "1 if the backups are encrypted.";
-        let encrypted = window.map(|it| it.is_encrypted);
-        out.optional_gauge("pg_replica_backups_encrypted", help, encrypted);
+        let is_encrypted = backup.and_then(|it| it.is_encrypted);
+        out.optional_gauge("pg_replica_backups_encrypted", help, is_encrypted);
     }
 
     fn observed(&self) -> Option<&Observation> {

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_replica_protocol::backup::RecoveryWindow;
 use pg_replica_protocol::control::{ControlState, Member, MemberNames, MemberTags, Mode, Release};
 use pg_replica_protocol::diagnostic::{Audience, Diagnostic};
 use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
@@ -81,9 +80,6 @@ pub struct Status {
     /// Whether `backup.repository` is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backups_configured: bool,
-    /// The range available for point-in-time recovery; `None` until the primary has verified it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recovery_window: Option<RecoveryWindow>,
     /// Number of times a quorum has been forced.
     pub forced_quorums: u64,
     /// If the responding member cannot reach a Raft leader that has a quorum, this field explains
@@ -332,7 +328,6 @@ pub(super) fn status(
         zones: zones(&view),
         backup_age_ms: backups.max().map(|at| wall_ms.saturating_sub(at.0)),
         backups_configured: control.backup_stanza.is_some(),
-        recovery_window: recovery_window(&members),
         forced_quorums: control.forced_quorums(),
         raft_leader_unreachable: view.why_stale.map(|why| names.put_into(&why)),
         members,
@@ -348,11 +343,6 @@ fn health_with_names(mut health: Health, names: &MemberNames) -> Health {
         }
     }
     health
-}
-
-fn recovery_window(members: &[MemberStatus]) -> Option<RecoveryWindow> {
-    let primary = members.iter().find(|member| member.is_primary)?;
-    primary.details.backup.as_ref()?.recovery_window.clone()
 }
 
 /// Predicts what would happen if the primary failed now; `None` unless a primary is known to be

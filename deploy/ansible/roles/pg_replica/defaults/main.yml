@@ -65,5 +65,7 @@ pg_replica_read_replica: false
 pg_replica_restore_time: ""
 # The stanza to restore, if the repository has backups of several clusters.
 pg_replica_restore_stanza: ""
+# Other options for `pg_replica restore`, such as "--target-timeline 3 -- --process-max=8".
+pg_replica_restore_options: ""
 # Settings for the repository to restore from.
 pg_replica_restore_from: "{{ pg_replica_backup }}"

@@ -6,16 +6,18 @@
       settings=/etc/pg_replica/restore.json && trap 'rm -f $settings' EXIT
       install -m 640 -g postgres /dev/stdin $settings
       {% if pg_replica_restore_time == '' %}
-      pg_replica restore --list --from $settings
+      # The exit code is 3 for a new, empty repository.
+      pg_replica restore --list --from $settings || [ $? = 3 ]
       {% else %}
-      target={{ (pg_replica_restore_stanza ~ '@' ~ pg_replica_restore_time) | quote }}
+      target={{ (pg_replica_restore_stanza ~ '@' ~ pg_replica_restore_time ~ pg_replica_restore_options) | quote }}
       if [ -e /var/lib/pg_replica/restored.json ] && [ -e {{ pg_replica_data_dir | quote }}/pg_replica.timelines ]; then
         grep -qxF "$target" /etc/pg_replica/restored && exit
       fi
       pg_replica restore --yes --config-members --from $settings \
         {{ '' if pg_replica_restore_time == 'latest' else '--target-time ' ~ pg_replica_restore_time | string | quote }} \
         {{ '--stanza ' ~ pg_replica_restore_stanza | quote if pg_replica_restore_stanza else '' }} \
-        {{ '' if pg_replica_restore_from == pg_replica_backup else '--no-backups' }}
+        {{ '' if pg_replica_restore_from == pg_replica_backup else '--no-backups' }} \
+        {{ pg_replica_restore_options.split() | map('quote') | join(' ') }}
       echo "$target" >/etc/pg_replica/restored
       {% endif %}
     stdin: "{{ {'backup': pg_replica_restore_from} | to_json }}"
@@ -33,7 +35,7 @@
       To restore one, set pg_replica_restore_time to `latest` or to a time. To create an empty cluster, set it to `none`.
   when: pg_replica_restore_time == '' and (pg_replica_restored.rc != 0 or pg_replica_restored.stdout != '')
 
-- name: Show the restore plan and its warnings
+- name: Show the restore's messages
   ansible.builtin.debug:
     msg: "{{ pg_replica_restored.stdout_lines + pg_replica_restored.stderr_lines | map('replace', '--stanza', 'pg_replica_restore_stanza') | list }}"
   when: pg_replica_restore_time != ''

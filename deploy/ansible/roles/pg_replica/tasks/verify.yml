@@ -7,7 +7,7 @@
       register: pg_replica_health
       until: >-
         (pg_replica_health.stdout | from_json).checks | rejectattr('severity', 'eq', 'notice') | map(attribute='code') | list
-        | intersect(['NO_RECOVERY_WINDOW', 'BACKUP_FAILING', 'ARCHIVE_FAILING']) != ['NO_RECOVERY_WINDOW']
+        | intersect(['NO_BACKUP', 'BACKUP_FAILING', 'ARCHIVE_FAILING']) != ['NO_BACKUP']
       retries: "{{ pg_replica_wait_seconds | int // 2 }}"
       delay: 2
       changed_when: false

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use itertools::Itertools;
 use pg_replica_node::api::Status;
 use pg_replica_node::api::fixtures::{TestNode, cluster, standby};
+use pg_replica_protocol::backup::{BackupState, Verification};
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ha::{Event, FailedCheck, Report};
 use pg_replica_protocol::health::{HealthCode, Verdict};
@@ -40,7 +41,7 @@ fn report_on_third(reports: &mut [Report], code: HealthCode, detail: &str) {
     reports[2].findings.push(code.on(NodeId(3), detail));
 }
 
-const BAD_STATES: [(HealthCode, Fault); 14] = [
+const BAD_STATES: [(HealthCode, Fault); 15] = [
     (HealthCode::PrimaryDiskFull, |_, reports| {
         let directory = "/var/lib/postgresql/17/main".into();
         fail_disk(&mut reports[0], CheckFailure::Full { directory, is_tablespace: false });
@@ -79,7 +80,14 @@ const BAD_STATES: [(HealthCode, Fault); 14] = [
             report.details.pending_restart = vec!["shared_buffers".into()];
         }
     }),
-    (HealthCode::NoRecoveryWindow, |control, _| control.backup_stanza = Some("test".into())),
+    (HealthCode::VerifyFailed, |control, reports| {
+        control.backup_stanza = Some("test".into());
+        let at = UnixTime(1_798_000_000_000);
+        let verification = Some(Verification { at, is_ok: false, full_backup: String::new() });
+        reports[0].details.backup =
+            Some(BackupState { last_at: Some(at), verification, ..BackupState::default() });
+    }),
+    (HealthCode::NoBackup, |control, _| control.backup_stanza = Some("test".into())),
     (HealthCode::ClockSkew, |_, reports| {
         for (report, ms) in reports.iter_mut().zip([100_000, 100_010, 70_000]) {
             report.wall_clock = Some(UnixTime(ms));

@@ -172,14 +172,6 @@ pub(crate) async fn check_rules(
     })
 }
 
-/// Returns PostgreSQL's reason for rejecting `text` as its `postgresql.conf`, if any.
-pub(crate) async fn find_error_in_parameters(
-    instance: &PostgresInstance,
-    text: &str,
-) -> io::Result<Option<String>> {
-    Ok(trial::find_error(instance, UserFile::Parameters, text).await?.map(|it| it.why))
-}
-
 /// Writes the server's `config_file`, and returns whether it has changed.
 pub(crate) fn write_config_file(
     instance: &PostgresInstance,

@@ -1,33 +1,35 @@
-//! The scheduler's jobs: taking, verifying and expiring backups.
+//! The pgBackRest commands that the primary runs: `stanza-create`, `backup`, `expire` and `verify`.
 
 use std::collections::BTreeSet;
 
 use anyhow::Result;
 use itertools::Itertools;
+use pg_replica_protocol::backup::Verification;
 use pg_replica_protocol::ids::UnixTime;
 
-use crate::postgres::backup::catalog::{Fingerprints, now};
-use crate::postgres::backup::error::PgBackRestError;
-use crate::postgres::backup::inventory::{Integrity, ListedBackup};
-use crate::postgres::backup::repository::Repository;
-use crate::postgres::backup::tasks::holds_lease;
-use crate::postgres::backup::verify::Verification;
-
-use super::Scheduler;
+use super::error::{PgBackRestError, is_pgbackrest_error};
+use super::repository::{Backup, Repository};
+use super::tasks::now;
 
 /// Substrings that identify harmless pgBackRest warnings. These warnings only describe how files
 /// are selected for copying, and are expected after every failover.
 const HARMLESS_WARNINGS: [&str; 3] =
     ["enabling delta", "no prior backup exists", "cannot be resumed"];
 
+/// A command that may take hours.
 pub(super) enum Job {
-    Backup { is_full: bool },
-    Verify { fingerprints: Fingerprints, damaged_segment: Option<String> },
+    Backup {
+        is_full: bool,
+    },
+    /// Verifies the whole stanza, whose newest full backup has this label.
+    Verify {
+        full_backup: String,
+    },
 }
 
 pub(super) enum JobResult {
     BackedUp { warnings: Vec<String> },
-    Verified(Verification, Fingerprints),
+    Verified(Verification),
 }
 
 impl Job {
@@ -45,24 +47,43 @@ impl Job {
                 }
                 result => result,
             },
-            Self::Verify { fingerprints, damaged_segment } => {
-                match (repository.verify(None).await, damaged_segment) {
-                    (Ok(verification), _) => Ok(JobResult::Verified(verification, fingerprints)),
-                    (Err(why), None) => Err(why),
-                    // pgBackRest aborts if the first segment that it reads is damaged, and does not
-                    // name the file. We do not delete it, because the operator may have a copy.
-                    (Err(why), Some(path)) => Err(why.context(format!(
-                        "a WAL segment is damaged (repair it, or delete it with `pg_replica \
-                         pgbackrest repo-rm {path}`)"
-                    ))),
-                }
-            }
+            Self::Verify { full_backup } => verify(&repository, full_backup).await,
         }
     }
 }
 
-fn is_pgbackrest_error(error: &anyhow::Error, test: fn(&PgBackRestError) -> bool) -> bool {
-    error.downcast_ref().is_some_and(test)
+/// Creates the stanza, or completes an interrupted attempt. pgBackRest refuses to do the latter if
+/// only some of the stanza's files were written, so those are removed first. No WAL is lost with
+/// them that any backup could use.
+pub(super) async fn create_stanza(repository: &Repository) -> Result<()> {
+    match repository.run_short(&["stanza-create"]).await {
+        Err(why) if is_pgbackrest_error(&why, PgBackRestError::is_incomplete_stanza) => {
+            if !backup_directories(repository).await?.is_empty() {
+                return Err(why);
+            }
+            tracing::info!("removing the files of an interrupted stanza-create: {why}");
+            repository.remove_stanza().await?;
+            repository.run_short(&["stanza-create"]).await.map(drop)
+        }
+        result => result.map(drop),
+    }
+}
+
+async fn verify(repository: &Repository, full_backup: String) -> Result<JobResult> {
+    let mut command = repository.command(&["verify", "--output=text", "--verbose"]);
+    // Retry only once. pgBackRest waits 15 s per unreadable file before a second retry, so a single
+    // truncated bundle on S3 could delay the result for hours.
+    command.arg("--job-retry=1");
+    let output = repository.run(command).await;
+    let output = output.map_err(|why| why.context("could not verify the backups"))?;
+    // The exit code is 0 even if files are damaged.
+    let is_ok = output.stdout.lines().any(|line| line == "status: ok");
+    if is_ok {
+        tracing::info!("pgbackrest verify found no errors");
+    } else {
+        tracing::warn!("pgbackrest verify found errors: {}", output.stdout.lines().join(";"));
+    }
+    Ok(JobResult::Verified(Verification { at: now(), is_ok, full_backup }))
 }
 
 async fn back_up(repository: &Repository, kind: &str) -> Result<JobResult> {
@@ -104,16 +125,14 @@ fn time_zone_after(labels: &BTreeSet<String>, now: UnixTime) -> Option<String> {
 }
 
 /// Deletes the backups and WAL that have fallen outside the `backup.keep_days` retention period.
-/// Returns whether any backups were deleted. Unlike pgBackRest's own retention, this counts only
-/// verified full backups without corrupt pages, so the last good backup is never deleted.
-pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) -> Result<bool> {
+/// Returns whether any backups were deleted. Unlike pgBackRest's own retention, this always keeps
+/// as many full backups as the schedule produces in that period, and one without corrupt pages.
+pub(super) async fn expire(repository: &Repository, backups: &[Backup]) -> Result<bool> {
     let keep_since = repository.plan.keep_since(now());
-    let covers_retention = |listed: &ListedBackup| {
-        let backup = &listed.backup;
-        let is_good = listed.integrity == Integrity::Verified && !backup.has_corrupt_pages;
-        is_good && backup.is_full && backup.ended_at < keep_since
+    let covers_retention = |backup: &Backup| {
+        backup.is_full && !backup.has_corrupt_pages && backup.ended_at < keep_since
     };
-    let mut full_backups = backups.iter().positions(|listed| listed.backup.is_full);
+    let mut full_backups = backups.iter().positions(|backup| backup.is_full);
     let Some(needed) = full_backups.nth_back(repository.plan.full_backups_to_keep() - 1) else {
         return Ok(false);
     };
@@ -125,56 +144,46 @@ pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) ->
     // pgBackRest's retention count includes backups that are on disk but missing from its backup
     // list, so our count must include them too.
     let mut labels = backup_directories(repository).await?;
-    labels.extend(kept.iter().map(|listed| listed.backup.label.clone()));
-    let is_counted = |label: &&String| label.ends_with('F') && **label >= kept[0].backup.label;
+    labels.extend(kept.iter().map(|backup| backup.label.clone()));
+    let is_counted = |label: &&String| label.ends_with('F') && **label >= kept[0].label;
     let retention = format!("--repo1-retention-full={}", labels.iter().filter(is_counted).count());
     let command =
         || repository.command(&["expire", "--repo1-retention-full-type=count", &retention]);
     if repository.run(command()).await.is_err() {
         // `pgbackrest expire` fails on a full disk, because it rewrites the backup list before
         // deleting anything. Free up space by deleting the backups directly.
-        for listed in expired.iter().rev() {
-            remove_backup(repository, &listed.backup.label).await?;
+        for backup in expired.iter().rev() {
+            remove_backup(repository, &backup.label).await?;
         }
         repository.run(command()).await?;
     }
     let remaining = repository.info().await?.map_or(0, |info| info.backups.len());
-    tracing::info!("expired all backups older than {}", kept[0].backup.label);
+    tracing::info!("expired all backups older than {}", kept[0].label);
     Ok(remaining < backups.len())
 }
 
-impl Scheduler<'_> {
-    /// Deletes the files left by failed backups. These backups cannot be resumed, and their files
-    /// may have filled up the repository.
-    pub(super) async fn remove_unfinished_backups(&self, failure: &anyhow::Error) {
-        if is_pgbackrest_error(failure, PgBackRestError::is_locked) {
-            // An operator is running a manual backup.
-            return;
-        }
-        let remove = async {
-            let control = self.board.snapshot().control.clone();
-            let repository = Repository::of_cluster(self.tasks.instance(), &control)?;
-            let Some(info) = repository.info().await? else { return Ok(()) };
-            let mut labels = backup_directories(&repository).await?;
-            labels.retain(|label| info.backups.iter().all(|backup| backup.label != *label));
-            for label in labels {
-                let directory = format!("backup/{}/{label}", repository.stanza);
-                let is_complete =
-                    repository.list(&directory, &[]).await?.contains_key("backup.manifest");
-                if !is_complete && holds_lease(&self.board.snapshot()) {
-                    remove_backup(&repository, &label).await?;
-                }
-            }
-            anyhow::Ok(())
-        };
-        if let Err(why) = remove.await {
-            tracing::info!("could not remove the files of the failed backup: {why:#}");
+/// Deletes the files left by failed backups. These backups cannot be resumed, and their files may
+/// have filled up the repository. A successor's backup looks the same while it is running, so
+/// nothing is deleted unless `is_primary` still holds.
+pub(super) async fn remove_unfinished_backups(
+    repository: &Repository,
+    is_primary: impl Fn() -> bool,
+) -> Result<()> {
+    let Some(info) = repository.info().await? else { return Ok(()) };
+    let mut labels = backup_directories(repository).await?;
+    labels.retain(|label| info.backups.iter().all(|backup| backup.label != *label));
+    for label in labels {
+        let files = repository.names_in(&format!("backup/{}/{label}", repository.stanza)).await?;
+        let is_complete = files.iter().any(|name| name == "backup.manifest");
+        if !is_complete && is_primary() {
+            remove_backup(repository, &label).await?;
         }
     }
+    Ok(())
 }
 
 /// The labels of all backups that have a directory, whether they are complete or not.
-async fn backup_directories(repository: &Repository) -> Result<BTreeSet<String>> {
+pub(super) async fn backup_directories(repository: &Repository) -> Result<BTreeSet<String>> {
     let names = repository.names_in(&format!("backup/{}", repository.stanza)).await?;
     Ok(names.into_iter().filter(|name| name.starts_with(|it: char| it.is_ascii_digit())).collect())
 }

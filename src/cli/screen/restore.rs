@@ -1,43 +1,31 @@
-//! Formats the restore plan printed by `pg_replica restore`.
+//! Formats what `pg_replica restore` is about to do.
 
 use std::collections::BTreeMap;
 
 use itertools::Itertools;
-use pg_replica_host::postgres::{
-    AccessSource, ListedBackup, Purpose, RecoveryEnd, RestorePlan, SavedCluster,
-};
-use pg_replica_node::api::bytes_text;
+use pg_replica_host::postgres::{AccessSource, Purpose, SavedCluster, SavedState};
 use pg_replica_protocol::control::{Member, MemberKind, MemberTags, loggable_value};
 use pg_replica_protocol::diagnostic::HIDDEN;
 use pg_replica_protocol::ids::NodeId;
 
+use crate::service::restored::PreparedRestore;
+
 use super::table;
 
-pub(crate) fn plan_text(plan: &RestorePlan, purpose: Purpose) -> String {
+pub(crate) fn restore_text(PreparedRestore { restore, warnings }: &PreparedRestore) -> String {
     let mut rows = Vec::new();
     let mut add = |heading: &str, lines: Vec<String>| {
         let headings = [heading].into_iter().chain(std::iter::repeat(""));
         rows.extend(headings.zip(lines).map(|(heading, line)| [heading.to_owned(), line]));
     };
-    let cluster = &plan.cluster;
-    let encryption = if plan.is_encrypted { "encrypted" } else { "not encrypted" };
-    let stanza = format!(
-        "{} (cluster {}, PostgreSQL {}, {encryption})",
-        plan.stanza(),
-        cluster.cluster,
-        plan.major
-    );
-    add("stanza", vec![stanza]);
-    add("backup", plan.backups.iter().take(1).map(backup_line).collect());
-    add("fallback", plan.backups.iter().skip(1).take(1).map(backup_line).collect());
-    add("timeline", vec![plan.end.timeline.0.to_string()]);
-    if purpose == Purpose::NewCluster {
-        add("stops", end_lines(&plan.end));
+    let cluster = &restore.saved.cluster;
+    add("command", vec![restore.command()]);
+    if restore.purpose() == Purpose::NewCluster {
         add("members", cluster.members.iter().map(member_line).collect());
         add("settings", settings_lines(cluster));
-        add("access", access_lines(plan));
+        add("access", access_lines(&restore.saved));
     }
-    let warnings = plan.warnings.iter().map(|warning| format!("WARNING: {warning}"));
+    let warnings = warnings.iter().map(|warning| format!("WARNING: {warning}"));
     [table(rows)].into_iter().chain(warnings).join("\n")
 }
 
@@ -65,18 +53,6 @@ fn member_line((node, member): (&NodeId, &Member)) -> String {
     format!("{} at {} ({})", name_of(*node, member), member.address, details.format(", "))
 }
 
-fn backup_line(ListedBackup { backup, integrity, .. }: &ListedBackup) -> String {
-    let size = bytes_text(backup.database_bytes);
-    format!("{}, finished {}, {size}, {integrity}", backup.label, backup.ended_at)
-}
-
-fn end_lines(end: &RecoveryEnd) -> Vec<String> {
-    let time = end.time.map(|time| format!(", written at {time}")).unwrap_or_default();
-    let mut lines = vec![format!("at LSN {}{time}", end.lsn)];
-    lines.extend(end.next_commit.map(|next| format!("before the commit at {next}")));
-    lines
-}
-
 fn settings_lines(cluster: &SavedCluster) -> Vec<String> {
     let settings = &cluster.settings;
     let mut lines = vec![format!("mode = {}", settings.mode)];
@@ -89,17 +65,13 @@ fn settings_lines(cluster: &SavedCluster) -> Vec<String> {
     lines
 }
 
-fn access_lines(plan: &RestorePlan) -> Vec<String> {
-    let mut lines = match &plan.access {
+fn access_lines(SavedState { cluster, access, .. }: &SavedState) -> Vec<String> {
+    let mut lines = vec![match access {
         AccessSource::Stanza { name, saved_at } => {
-            vec![format!("as saved in stanza {name} at {saved_at}")]
+            format!("as saved in stanza {name} at {saved_at}")
         }
-        AccessSource::Unknown { known, reason } => vec![
-            format!("NOT RESTORED, because {reason}"),
-            format!("to restore the access rules from a stanza anyway, add --access-from {known}"),
-        ],
-    };
-    let cluster = &plan.cluster;
+        AccessSource::Unknown { .. } => "NOT RESTORED".into(),
+    }];
     for (name, grant) in &cluster.grants {
         let kind = if grant.token_hash.is_some() { "token " } else { "" };
         lines.push(format!("{kind}{name}: {}", grant.role));
