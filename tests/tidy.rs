@@ -170,6 +170,27 @@ fn the_crates_depend_only_on_those_below_them() {
     }
 }
 
+#[test]
+fn the_modules_for_postgres_use_only_those_below_them() {
+    let header = read("src/host/postgres/mod.rs");
+    let items = header.lines().filter_map(|line| line.strip_prefix("//! - "));
+    let layers: Vec<&str> = items.filter_map(|item| item.split('`').nth(1)).collect();
+    assert!(layers.len() > 5, "the header lists the modules");
+    let mut violations = Vec::new();
+    for source in sources("src/host/postgres") {
+        let path: Vec<&str> = source.path.split(['/', '.']).skip(3).collect();
+        let Some(own) = layers.iter().position(|layer| *layer == path[0]) else { continue };
+        let is_top_file = path.len() == 2 || path[1] == "mod";
+        for higher in &layers[own + 1..] {
+            let code = &source.code;
+            if names(code, "postgres", higher) || (is_top_file && names(code, "super", higher)) {
+                violations.push(format!("{} uses `{higher}`", source.path));
+            }
+        }
+    }
+    assert_none("src/host/postgres/mod.rs lists the modules from the lowest layer up", &violations);
+}
+
 /// The sources in `directories` whose paths begin with none of `exceptions`. Each of these must
 /// exist.
 fn sources_except(directories: &[&str], exceptions: &[&str]) -> Vec<Source> {

@@ -47,7 +47,7 @@ pub(crate) fn link_kind(plan: &Plan) -> LinkKind {
 pub(crate) fn needs_disks(plan: &Plan) -> bool {
     plan.events.iter().any(|event| {
         let of_data = [PostgresFlaw::DiskFull, PostgresFlaw::DiskStall];
-        matches!(&event.fault, Fault::Disk { .. })
+        matches!(&event.fault, Fault::Disk { .. } | Fault::PowerLoss { .. })
             || matches!(&event.fault, Fault::Postgres { flaw, .. } if of_data.contains(flaw))
     })
 }

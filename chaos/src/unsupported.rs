@@ -32,7 +32,6 @@ pub fn unsupported(plan: &Plan) -> Option<&'static str> {
 
 fn in_fault(fault: &Fault) -> Option<&'static str> {
     match fault {
-        Fault::PowerLoss { .. } => Some("all hosts share one kernel, which keeps unsynced writes"),
         Fault::HostCopy { .. } => Some("`chaos explore` has the copies of hosts"),
         Fault::Install { .. } | Fault::Request { request: ClusterRequest::UseNextLevel, .. } => {
             Some("`tests/node/update.rs` has the updates")
@@ -55,12 +54,16 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
         Fault::Request { request: ClusterRequest::SetRepository { .. }, .. } => {
             Some("`chaos explore` and `tests/node/backup` have the backups")
         }
+        Fault::Request { request, .. } if request.restarts() => {
+            Some("`chaos explore` has the rolling restarts")
+        }
         Fault::Partition { .. }
         | Fault::Firewall { .. }
         | Fault::HalfOpen { .. }
         | Fault::LogStall { .. }
         | Fault::Crash { .. }
         | Fault::CrashLoop { .. }
+        | Fault::PowerLoss { .. }
         | Fault::Freeze { with_clock: false, .. }
         | Fault::ReplaceHost { .. }
         | Fault::Link { .. }
@@ -88,7 +91,9 @@ pub(crate) fn fault_method(flaw: PostgresFlaw) -> Result<FaultMethod, &'static s
     match flaw {
         PostgresFlaw::Hang => Ok(FaultMethod::Hang),
         PostgresFlaw::WalreceiverStopped => Ok(FaultMethod::StopReceiver),
-        PostgresFlaw::RewindFails => Ok(FaultMethod::Fail(WrappedProgram::Rewind)),
+        PostgresFlaw::RewindFails | PostgresFlaw::RewindRefused => {
+            Ok(FaultMethod::Fail(WrappedProgram::Rewind))
+        }
         PostgresFlaw::BaseBackupFails => Ok(FaultMethod::Fail(WrappedProgram::BaseBackup)),
         PostgresFlaw::InitdbFails => Ok(FaultMethod::Fail(WrappedProgram::Initdb)),
         PostgresFlaw::DiskFull => Ok(FaultMethod::Fill),

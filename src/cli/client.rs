@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pg_replica_host::postgres::ServerTls;
 use pg_replica_host::{OsClock, OsEntropy};
+use pg_replica_node::api::procedures::{Operator, ProcedureError};
 use pg_replica_node::api::requests::{ApiRequest, is_final_refusal, request_end};
 use pg_replica_node::api::{RequestEnd, Status};
 use pg_replica_node::env::{Clock, Entropy};
@@ -13,12 +14,13 @@ use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse, read_token};
 use pg_replica_node::net::{Pem, TlsError, client_config_for_any_member};
 use pg_replica_protocol::health::Verdict;
 use pg_replica_protocol::ids::CommandId;
+use pg_replica_protocol::ids::Moment;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio_rustls::TlsConnector;
 
 use crate::config::{API_PORT, FILE_VARIABLE, FILES, Overrides, TlsFiles, file_beside_data, read};
-use crate::screen::{print_json, print_line};
+use crate::screen::{print_error, print_json, print_line};
 
 /// The timeout for GET requests.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -121,6 +123,15 @@ pub enum ClientError {
 
 impl std::error::Error for ClientError {}
 
+impl From<ProcedureError> for ClientError {
+    fn from(error: ProcedureError) -> Self {
+        match error {
+            ProcedureError::UnknownMember(_) => Self::Usage(error.to_string()),
+            ProcedureError::Refused(why) => Self::Refused(why),
+        }
+    }
+}
+
 impl ClientError {
     /// The exit code for this error.
     #[must_use]
@@ -158,6 +169,30 @@ pub struct ApiClient {
 struct Endpoint {
     address: String,
     tls: bool,
+}
+
+impl Operator for ApiClient {
+    type Error = ClientError;
+
+    async fn status(&self) -> Result<Status, ClientError> {
+        Self::status(self).await
+    }
+
+    async fn request(&self, request: ApiRequest) -> Result<(), ClientError> {
+        Self::request(self, request).await
+    }
+
+    fn now(&self) -> Moment {
+        OsClock.now()
+    }
+
+    async fn pause(&self, span: Duration) {
+        OsClock.sleep_until(OsClock.now() + span).await;
+    }
+
+    fn note_wait(&self, why: &str) {
+        print_error(&format!("waiting: {why}"));
+    }
 }
 
 impl ApiClient {

@@ -8,6 +8,7 @@
 //! - [`demo`]: a three-member cluster on this host
 //! - `replacement`: the requests that replace a member
 //! - [`screen`]: terminal output
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests prepare files directly"))]
 
 pub mod client;
 mod commands;

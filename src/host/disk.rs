@@ -1,8 +1,9 @@
 //! The node's own files on a real disk.
+#![allow(clippy::disallowed_methods, reason = "the Raft store syncs through the `Disk` trait")]
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,6 +11,8 @@ use pg_replica_node::env::{Disk, DiskError};
 use redb::StorageBackend;
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 use rustix::io::Errno;
+
+use crate::postgres::files::make_directory;
 
 /// The amount of space to preallocate. This is several times the usual size of the Raft store.
 const RESERVE_BYTES: u64 = 8 << 20;
@@ -30,7 +33,7 @@ pub struct ReservedFile(File);
 impl OsDisk {
     /// Opens the directory, creating it if necessary. Fails if another node is using it.
     pub fn new(directory: &Path) -> io::Result<Self> {
-        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        make_directory(directory)?;
         let lock = OpenOptions::new()
             .write(true)
             .create(true)

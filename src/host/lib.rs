@@ -1,9 +1,6 @@
 //! Implements the [`pg_replica_node::env`] traits for a real host, covering PostgreSQL, the guard,
 //! the clocks and the disk. The simulator has its own implementations, and does not use this crate.
-#![allow(
-    clippy::disallowed_methods,
-    reason = "this crate provides the real clock, tasks and random numbers"
-)]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests prepare files directly"))]
 
 pub mod account;
 mod clock;

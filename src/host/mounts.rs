@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use crate::postgres::replace_file;
+use crate::postgres::files::replace_file;
 
 /// The file in the state directory that lists the mount points seen at the last startup.
 pub const RECORD: &str = "mounts";

@@ -301,6 +301,13 @@ rules! {
     forward_replication: StreamOnlyDirectly,
     /// A failure on a full or failing disk does not count against the data directory.
     check_disk_after_failure: BlameDirectoryForFullDisk,
+    /// A member whose rewind keeps failing takes a base backup instead.
+    give_up_failing_rewind: RetryRewindForever,
+    /// I3: a directory that was restored from a backup has no WAL position until it has caught up.
+    distrust_restored_directory: ElectRestoredMember,
+    /// A member reports a version of the settings only once it has applied that version's
+    /// parameters, so that a rolling restart cannot overlook it.
+    report_only_applied_settings: RestartBeforeSettingsApplied,
     /// In async mode, the member with the most WAL is elected even if no other can log in to it.
     prefer_commits_to_reachability: PassOverUnreachableStandby,
     /// A primary that is out of disk space switches over to a standby that has free space.

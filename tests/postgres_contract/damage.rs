@@ -185,9 +185,6 @@ fn no_database_is_created_beside_the_wal_of_another_one() {
         fs::rename(&instance.data, instance.home.join("unmounted")).unwrap();
         let why = initdb().await.unwrap_err().to_string();
         assert!(why.contains("Mount the data volume"), "{why}");
-        // The WAL of an interrupted attempt is no blocker.
-        fs::rename(instance.home.join("unmounted"), instance.data.with_extension("new")).unwrap();
-        initdb().await.unwrap();
     });
 }
 

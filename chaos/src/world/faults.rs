@@ -61,6 +61,14 @@ impl World {
         });
     }
 
+    /// Does to the disks of a killed host what a power failure would. A host without disks of its
+    /// own keeps everything.
+    pub(crate) fn drop_unsynced_writes(&self, node: NodeId) {
+        self.try_host("cut the power of", node, |host| {
+            host.disks.as_mut().map_or(Ok(()), Disks::lose_power)
+        });
+    }
+
     fn heal_disks(&self, node: NodeId) {
         self.try_host("end the disk faults of", node, |host| {
             host.disks.as_mut().map_or(Ok(()), Disks::heal)
@@ -219,8 +227,9 @@ impl FaultInjector for World {
         self.try_host("kill processes of", node, |host| host.crash(process))
     }
 
-    fn power_loss(&self, _node: NodeId) {
-        self.laboratory_error("this world cannot simulate a power loss");
+    fn power_loss(&self, node: NodeId) {
+        self.crash(node, Process::Host);
+        self.drop_unsynced_writes(node);
     }
 
     fn restart(&self, node: NodeId, process: Process) {

@@ -84,9 +84,7 @@ impl World {
         let mut last = RequestAnswer::Unknown;
         for attempt in (0..).take_while(|_| self.now() < limit) {
             let mut hosts = self.hosts();
-            hosts.retain(
-                |it| !matches!(request, ClusterRequest::ForceQuorum { lost } if lost.contains(it)),
-            );
+            hosts.retain(|host| !request.declares_lost(*host));
             let Some(to) = hosts.get(attempt % hosts.len().max(1)) else { break };
             match self.cluster.send_request(*to, id, request.clone(), began).await {
                 None | Some(RequestOutcome::Pending) => {}

@@ -115,6 +115,7 @@ pub fn unsupported_reason(plan: &Plan, world: WorldKind) -> Option<String> {
             }
             let knows = |event: &&PlanEvent| {
                 !matches!(event.fault, Fault::Sockets { .. } | Fault::HalfOpen { .. })
+                    && !matches!(&event.fault, Fault::Request { request, .. } if request.restarts())
             };
             let unknown = plan.events.iter().find(|event| !knows(event));
             let why = |event: &PlanEvent| format!("`{}` needs --world sockets", event.fault);

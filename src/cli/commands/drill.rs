@@ -1,15 +1,16 @@
 //! `pg_replica drill`: measures how a crash and a switchover affect a client of a live cluster.
 //!
 //! The client logs in with this member's certificate, so no password or HBA rule has to be set up.
-#![allow(clippy::disallowed_methods, reason = "a drill uses real time and tasks")]
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
+use pg_replica_host::postgres::files::volatile;
 use pg_replica_host::postgres::{
     DRILL_ROLE, KillReason, NODE_ROLE, PostgresInstance, ServerTls, kill_server_blocking,
 };
+use pg_replica_node::api::procedures::wait_until_stoppable;
 use pg_replica_node::api::requests::Switchover;
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_router::{CertificateFiles, Listen, Options, Router, SESSIONS_MAX};
@@ -24,7 +25,7 @@ use crate::demo::writer::{Writers, connect, error_text};
 use crate::error::{CliError, start_runtime};
 use crate::screen::print_line;
 
-use super::cluster::{can_stop, confirm, warn_of_unlogged_tables};
+use super::cluster::{confirm, warn_of_unlogged_tables};
 
 const CREATE: &str = "create role replica_drill login; create schema authorization replica_drill; \
                       grant connect on database postgres to replica_drill";
@@ -82,7 +83,7 @@ impl DrillArgs {
 
 async fn require_healthy(client: &ApiClient) -> Result<Status, CliError> {
     let refuse = |why: String| CliError::failed(format!("a drill needs a healthy cluster. {why}"));
-    let status = can_stop::wait(client, None, Duration::ZERO).await;
+    let status = wait_until_stoppable(client, None, Duration::ZERO).await;
     let status = status.map_err(|why| refuse(why.to_string()))?;
     let runs = |state| matches!(state, PostgresState::Running | PostgresState::Streaming);
     let unhealthy = status
@@ -150,7 +151,7 @@ async fn drill(client: &ApiClient, instance: &PostgresInstance, status: &Status)
         _ = int.recv() => Err(anyhow!("the drill was interrupted")),
     };
     let dropped = clean_up(client, status.primary.clone(), &local).await;
-    drop(std::fs::remove_file(socket));
+    drop(volatile::remove_file(&socket));
     if let Err(error) = dropped {
         bail!(
             "could not clean up after the drill: {error:#}; run `{DROP}` in the postgres database"
@@ -167,7 +168,7 @@ async fn switch_over(client: &ApiClient, candidate: Option<String>) -> Result<()
 
 /// Switches back to the original `primary`, and drops the drill's role and table.
 async fn clean_up(client: &ApiClient, primary: Option<String>, local: &Config) -> Result<()> {
-    let status = can_stop::wait(client, None, SQL_LIMIT).await?;
+    let status = wait_until_stoppable(client, None, SQL_LIMIT).await?;
     if status.primary != primary {
         switch_over(client, primary).await?;
     }
@@ -190,7 +191,7 @@ async fn measure(
     sleep(WRITE_FOR).await;
     fault.await?;
     sleep(WRITE_FOR).await;
-    let healed = can_stop::wait(client, None, HEAL_LIMIT).await?;
+    let healed = wait_until_stoppable(client, None, HEAL_LIMIT).await?;
     let results = writers.stop_and_count().await?;
     let pause = results.longest_pause.max(results.since_last);
     let lost = results.lost.unwrap_or_default();

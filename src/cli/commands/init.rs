@@ -1,5 +1,6 @@
 //! `pg_replica init`: generates a commented configuration file. It can also generate the
 //! configuration files and certificates for a whole cluster.
+#![allow(clippy::disallowed_methods, reason = "these are the operator's files, with other owners")]
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -8,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use itertools::Itertools;
-use pg_replica_host::postgres::sibling;
+use pg_replica_host::postgres::files::sibling;
 use pg_replica_node::certificate_authority::{CertificatePlan, provide};
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::NodeId;

@@ -1,4 +1,5 @@
 //! `pg_replica package-files`: generates man pages and shell completions for packaging.
+#![allow(clippy::disallowed_methods, reason = "it runs only while a package is built")]
 
 use std::fs::create_dir_all;
 use std::io;

@@ -6,13 +6,13 @@
 //! connect to.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use itertools::Itertools;
+use pg_replica_host::postgres::files::replace_file;
 use pg_replica_node::api::{MemberStatus, Status};
 use pg_replica_node::certificate_authority::{CertificatePlan, is_certifiable, provide};
 use pg_replica_protocol::certificate_names::member_name;
@@ -121,7 +121,8 @@ impl RenewArgs {
         }
         provide(&plan)?;
         let file = self.dir.join("members");
-        fs::write(&file, list).with_context(|| format!("could not write {}", file.display()))?;
+        replace_file(&file, list.as_bytes())
+            .with_context(|| format!("could not write {}", file.display()))?;
         Ok(())
     }
 }

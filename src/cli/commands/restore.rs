@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pg_replica_host::postgres::{
-    PostgresInstance, Purpose, RecoverySettings, StanzaSummary, adopt, restore,
+    PostgresInstance, Purpose, RecoverySettings, StanzaSummary, adopt, restore_in_place,
 };
 use tokio::runtime::Builder;
 
@@ -160,7 +160,7 @@ impl RestoreArgs {
         self.confirm(&format!("from stanza {}", restore.stanza()), instance)?;
         let staged = restore.stage(instance, print_line).await?;
         let summary = staged.summary.clone();
-        staged.install(instance)?;
+        staged.install().await?;
         print_line(&summary);
         print_line("Now start pg_replica on this host.");
         Ok(())
@@ -180,7 +180,7 @@ impl RestoreArgs {
         ] {
             value.iter().for_each(|value| settings.set(name, value.clone()));
         }
-        let recovered = restore(instance, self.purpose(), &settings, print_line).await?;
+        let recovered = restore_in_place(instance, self.purpose(), &settings, print_line).await?;
         print_line(&format!("Recovered {data} {recovered}."));
         if self.standby {
             print_line("Now start pg_replica on this host.");

@@ -36,7 +36,6 @@ impl RunArgs {
         match loaded.and_then(|loaded| service::run_until_stopped(loaded, self.with_parent)) {
             Err(error) if std::env::var_os("NOTIFY_SOCKET").is_some() => {
                 pg_replica_host::log_queue::write(format!("{}\n", error.message));
-                #[allow(clippy::disallowed_methods, reason = "the node has already stopped")]
                 std::thread::sleep(PAUSE_AFTER_FAILURE);
                 Err(CliError::failed(""))
             }

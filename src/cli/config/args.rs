@@ -15,7 +15,7 @@ pub(crate) const FILE_VARIABLE: &str = "PG_REPLICA_CONFIG";
 
 /// The configuration file, and keys that override it.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct ConfigArgs {
+pub struct ConfigArgs {
     /// Configuration file [default: $PG_REPLICA_CONFIG, then ./pg_replica.toml, then
     /// /etc/pg_replica/pg_replica.toml].
     #[arg(long, value_name = "FILE")]
@@ -28,7 +28,7 @@ pub(crate) struct ConfigArgs {
 impl ConfigArgs {
     /// Loads and validates the configuration, including environment variables and `--set`. A
     /// process running as root switches user here, so it must still be single-threaded.
-    pub(crate) fn load(&self) -> Result<LoadedConfig, ConfigError> {
+    pub fn load(&self) -> Result<LoadedConfig, ConfigError> {
         self.load_in_two_steps()?
     }
 

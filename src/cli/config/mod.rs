@@ -29,7 +29,8 @@ use std::path::PathBuf;
 
 use pg_replica_protocol::control::{MemberKind, check_name, default_name};
 
-pub(crate) use args::{ConfigArgs, FILE_VARIABLE};
+pub use args::ConfigArgs;
+pub(crate) use args::FILE_VARIABLE;
 pub use credentials::Credentials;
 pub(crate) use credentials::read_secret;
 pub use entries::Overrides;

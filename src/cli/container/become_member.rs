@@ -7,15 +7,16 @@
 //! base backup overwrites `postgresql.conf` with another member's copy.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
 use anyhow::anyhow;
 use clap::Args;
 use itertools::Itertools;
 use pg_replica_host::OsClock;
-use pg_replica_host::postgres::{Purpose, adopt, leave_until_copied, replace_file, sibling};
+use pg_replica_host::postgres::files::{make_directory, rename, replace_file, sibling};
+use pg_replica_host::postgres::{Purpose, adopt, leave_until_copied};
 use pg_replica_node::env::Clock;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_node::net::{Certificates, client_config_for_any_member};
@@ -126,7 +127,7 @@ impl BecomeMemberArgs {
                 in_settings(anyhow!("pg_replica.secret_file = '{}': {why:#}", self.secret_file))
             })?;
         }
-        fs::create_dir_all(state).map_err(|why| {
+        make_directory(state).map_err(|why| {
             CliError::failed(format!(
                 "could not create {}: {why}; the user running PostgreSQL needs write access to the \
                  parent of the data directory",
@@ -147,7 +148,7 @@ impl BecomeMemberArgs {
             let system_id = runtime.block_on(self.find_database(&unfinished))?;
             write(&self.configuration(state, Some(system_id)).map_err(in_settings)?)?;
         }
-        fs::rename(&unfinished, file).map_err(write_error(file))?;
+        rename(&unfinished, file).map_err(write_error(file))?;
         let source = self.source();
         let file = file.display();
         tracing::info!("this member is now configured in {file}, which supersedes {source}");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Parser;
 use itertools::Itertools;
 use pg_replica_host::mounts::is_mount_point;
-use pg_replica_host::postgres::sibling;
+use pg_replica_host::postgres::files::sibling;
 use pg_replica_host::priority;
 use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::net::Pem;

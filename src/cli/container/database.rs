@@ -7,15 +7,17 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use pg_replica_host::account::Account;
 use pg_replica_host::mounts::{is_mount_point, mount_points_of};
-use pg_replica_host::postgres::{
-    check_no_old_wal, new_wal_option, remove_file, replace_file, sibling,
+use pg_replica_host::postgres::files::{
+    append_to_file, in_batch, make_directory, make_private, remove_directory, replace_file,
+    sibling, volatile,
 };
+use pg_replica_host::postgres::{check_no_old_wal, new_wal_option};
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, mkdirat, openat};
 use rustix::io::Errno;
 
@@ -189,9 +191,7 @@ fn overlooked_database(data: &Path) -> Option<PathBuf> {
 pub(super) fn restrict_permissions(data: &Path) -> io::Result<()> {
     const GROUP_WRITES_OR_OTHERS: u32 = 0o027;
     match fs::metadata(data) {
-        Ok(found) if found.mode() & GROUP_WRITES_OR_OTHERS != 0 => {
-            fs::set_permissions(data, fs::Permissions::from_mode(0o700))
-        }
+        Ok(found) if found.mode() & GROUP_WRITES_OR_OTHERS != 0 => make_private(data),
         _ => Ok(()),
     }
 }
@@ -200,7 +200,8 @@ pub(super) fn restrict_permissions(data: &Path) -> io::Result<()> {
 /// the new container, which would prevent PostgreSQL from starting.
 pub(super) fn remove_stale_locks(data: &Path) -> io::Result<()> {
     let socket_lock = Path::new(SOCKET_DIRECTORY).join(format!(".s.PGSQL.{POSTGRES_PORT}.lock"));
-    remove_file(&data.join("postmaster.pid")).and_then(|()| remove_file(&socket_lock))
+    volatile::remove_file(&data.join("postmaster.pid"))?;
+    volatile::remove_file(&socket_lock)
 }
 
 pub(super) fn is_missing(server: &LocalServer) -> bool {
@@ -253,12 +254,12 @@ pub(super) fn empty_new_directory(server: &LocalServer) -> Result<PathBuf, CliEr
         CliError::failed(format!("could not create a database in {}: {why}", server.data.display()))
     };
     let new = server.data.join("new");
-    fs::create_dir_all(&server.data).map_err(create_error)?;
+    make_directory(&server.data).map_err(create_error)?;
     // Remove anything left behind by an interrupted attempt.
     let wal = fs::read_link(new.join("pg_wal")).ok();
     let wal = wal.filter(|wal| wal.parent() == server.wal_parent.as_deref());
-    for directory in wal.iter().chain([&new]).filter(|directory| directory.exists()) {
-        fs::remove_dir_all(directory).map_err(create_error)?;
+    for directory in wal.iter().chain([&new]) {
+        remove_directory(directory).map_err(create_error)?;
     }
     for entry in fs::read_dir(&server.data).map_err(create_error)? {
         let name = entry.map_err(create_error)?.file_name();
@@ -272,7 +273,7 @@ pub(super) fn empty_new_directory(server: &LocalServer) -> Result<PathBuf, CliEr
             )));
         }
     }
-    fs::DirBuilder::new().mode(0o700).create(&new).map_err(create_error)?;
+    make_directory(&new).map_err(create_error)?;
     Ok(new)
 }
 
@@ -294,11 +295,12 @@ pub(super) fn finish_interrupted_move(server: &LocalServer) -> Result<(), CliErr
             fs::read_dir(&new)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<_>>()?;
         let names = names.into_iter().filter(|name| name != COMPLETE);
         let (version, others): (Vec<_>, Vec<_>) = names.partition(|name| name == "PG_VERSION");
-        for name in others.iter().chain(&version) {
-            fs::rename(new.join(name), server.data.join(name))?;
+        // PG_VERSION must not become durable before the rest.
+        for names in [others, version] {
+            let mut paths = names.iter().map(|name| (new.join(name), server.data.join(name)));
+            in_batch(|batch| paths.try_for_each(|(from, to)| batch.rename(&from, &to)))?;
         }
-        fs::File::open(&server.data)?.sync_all()?;
-        fs::remove_dir_all(&new)?;
+        remove_directory(&new)?;
         restrict_permissions(&server.data)
     };
     moved()
@@ -321,8 +323,7 @@ fn initdb(server: &LocalServer, new: &Path, options: &DatabaseOptions) -> Result
 }
 
 pub(super) fn append_line(data: &Path, file: &str, line: &str) -> Result<(), CliError> {
-    let opened = fs::OpenOptions::new().append(true).open(data.join(file));
-    let written = opened.and_then(|mut opened| writeln!(opened, "{line}"));
+    let written = append_to_file(&data.join(file), format!("{line}\n").as_bytes());
     written.map_err(failed(&format!("could not write {file}")))
 }
 

@@ -4,7 +4,6 @@
 //! ([`cluster`]), plain streaming replication without failover ([`native`]), or a standalone
 //! server. On first start, the database is initialized ([`database`]) using the same variables as
 //! the official `postgres` image.
-#![allow(clippy::disallowed_methods, reason = "an entrypoint waits for real processes")]
 
 mod become_member;
 mod cluster;

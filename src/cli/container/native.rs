@@ -6,7 +6,8 @@ use std::process::Stdio;
 use std::thread::sleep;
 use std::time::Duration;
 
-use pg_replica_host::postgres::{new_wal_option, remove_file};
+use pg_replica_host::postgres::files::{remove_file, replace_file};
+use pg_replica_host::postgres::new_wal_option;
 
 use super::database::{
     self, DatabaseOptions, TemporaryServer, empty_new_directory, move_into_place, psql, run,
@@ -185,7 +186,7 @@ pub(super) fn promote(server: &LocalServer) -> Result<(), CliError> {
         return Err(CliError::usage("this server is already a primary"));
     }
     let marker = server.data.join(PROMOTED);
-    fs::write(&marker, "").map_err(failed(&format!("could not write {}", marker.display())))?;
+    replace_file(&marker, b"").map_err(failed(&format!("could not write {}", marker.display())))?;
     promote_running(server)?;
     log(
         "replica promoted; set REPLICATION_ROLE=primary on this container, and update PRIMARY_HOST \

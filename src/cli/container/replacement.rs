@@ -9,7 +9,7 @@ use std::thread::spawn;
 use std::time::Duration;
 use std::{fs, io};
 
-use pg_replica_host::postgres::{remove_file, replace_file};
+use pg_replica_host::postgres::files::{make_directory, remove_file, replace_file};
 use pg_replica_node::api::Status;
 use pg_replica_node::api::requests::AddMember;
 use pg_replica_node::certificate_authority::SharedSecret;
@@ -36,7 +36,7 @@ pub(super) fn begin(number: u64, state: &Path) -> Result<(), CliError> {
     log("this volume has no Raft state; joining the running cluster as a new member");
     let number = NodeId(number).to_string();
     let written =
-        fs::create_dir_all(state).and_then(|()| replace_file(&state.join(FILE), number.as_bytes()));
+        make_directory(state).and_then(|()| replace_file(&state.join(FILE), number.as_bytes()));
     written.map_err(failed(&format!("could not write to {}", state.display())))
 }
 

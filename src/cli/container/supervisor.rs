@@ -10,7 +10,8 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use pg_replica_host::postgres::{KillReason, kill_server_blocking, remove_file, sibling};
+use pg_replica_host::postgres::files::{append_to_file, remove_file, sibling};
+use pg_replica_host::postgres::{KillReason, kill_server_blocking};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -34,6 +35,7 @@ pub(super) fn stop_file(data: &Path) -> PathBuf {
 /// Implements `pg_replica container --stop`, returning once the server has stopped.
 pub(super) fn stop(file: &Path) -> Result<(), CliError> {
     let file_error = failed(&format!("could not access {}", file.display()));
+    #[allow(clippy::disallowed_methods, reason = "root may create it for the server's user")]
     fs::write(file, "").map_err(&file_error)?;
     while fs::read(file).map_err(&file_error)?.is_empty() {
         thread::sleep(INTERVAL);
@@ -124,7 +126,6 @@ fn acknowledge_stop(data: &Path, just_stopped: bool) {
         log("stopped for maintenance; run `pg_replica container --start` to resume");
     }
     if fs::metadata(file).is_ok_and(|found| found.len() == 0) {
-        let opened = fs::OpenOptions::new().write(true).open(file);
-        let _ = opened.and_then(|mut file| io::Write::write_all(&mut file, STOPPED));
+        let _ = append_to_file(file, STOPPED);
     }
 }

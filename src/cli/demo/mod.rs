@@ -5,7 +5,7 @@
 //! continuously through a router and measure every outage. In a terminal, the user can press a key
 //! to inject a fault and see the outcome (`faults`). Without a terminal, `lines` prints the status
 //! whenever it changes. The nodes always exit with the demo, even if the demo is killed.
-#![allow(clippy::disallowed_methods, reason = "the demo uses real time and tasks")]
+#![allow(clippy::disallowed_methods, reason = "the demo deletes its files when it ends")]
 
 mod database;
 mod faults;

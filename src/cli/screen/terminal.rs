@@ -1,5 +1,4 @@
 //! Displays the dashboard in full-screen mode and reads key presses.
-#![allow(clippy::disallowed_methods, reason = "the interactive display uses real time")]
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;

@@ -1,13 +1,14 @@
 //! Delays startup until the node's disks are mounted, and monitors free disk space.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
+use pg_replica_host::postgres::files::make_directory;
 use pg_replica_node::api::StatusBoard;
 use pg_replica_protocol::postgres::DiskSpace;
 
@@ -32,7 +33,7 @@ pub(super) fn wait_until_mounted(config: &Config) -> Result<(), CliError> {
     let disks = config.disks();
     disks.check().map_err(|why| CliError::failed(why.to_string()))?;
     // Errors are ignored here, because an unwritable state directory is reported later in startup.
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&config.state_dir);
+    let made = make_directory(&config.state_dir);
     let _ = made.and_then(|()| disks.record());
     Ok(())
 }

@@ -2,7 +2,6 @@
 //!
 //! This module makes no decisions about the cluster. It only wires together the implementations
 //! from `host`, the main loop from `runtime` and the HTTP API from `api`.
-#![allow(clippy::disallowed_methods, reason = "a node in production uses real time and tasks")]
 
 mod database_host;
 mod disks;

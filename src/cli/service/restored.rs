@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use itertools::Itertools;
+use pg_replica_host::postgres::files::{make_directory, replace_file};
 use pg_replica_host::postgres::{
     AccessSource, PostgresInstance, Purpose, Restore, RestoreRequest, SavedCluster, SavedState,
-    StanzaSummary, backups_of, is_unused, replace_file,
+    StanzaSummary, backups_of, is_unused,
 };
 use pg_replica_node::api::read_settings;
 use pg_replica_node::runtime::{Addresses, NodeConfig, initial_voters};
@@ -403,7 +404,7 @@ pub(crate) async fn for_new_cluster(
         let staged = restore.stage(instance, print_line).await?;
         record.summary = Some(staged.summary.clone());
         record.write(config)?;
-        staged.install(instance)?;
+        staged.install().await?;
     }
     record.cluster.add_recovery_parameters(&mut instance.parameters);
     Ok(record.summary.unwrap_or_default())
@@ -421,7 +422,7 @@ impl RestoreRecord {
 
     fn write(&self, config: &Config) -> Result<()> {
         let file = file(config);
-        fs::create_dir_all(&config.state_dir)
+        make_directory(&config.state_dir)
             .and_then(|()| replace_file(&file, &serde_json::to_vec(self)?))
             .with_context(|| format!("could not write {}", file.display()))
     }

@@ -2,6 +2,7 @@
 //!
 //! The process is small and locked into RAM, so that it still works when the host is out of memory.
 //! It makes no decisions of its own, and only enforces the deadline set by the node.
+#![allow(clippy::disallowed_methods, reason = "the guard writes only to a socket and devices")]
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;

@@ -2,21 +2,26 @@
 //!
 //! [`OsPostgres`] implements the node's `Postgres` trait. The modules, from the lowest layer up:
 //!
+//! - [`files`]: every change to a file
+//! - `directory_state`: what state the data directory is in, and how it is replaced
 //! - `configuration`: the instance's paths and binaries, and the configuration files that the node
 //!   writes
 //! - `wal`: the control file, WAL and timelines of a data directory
 //! - `process`: starting, stopping and killing the server, its log, and sessions
 //! - `replication`: upstreams, synchronous standbys, replication slots
-//! - `data_directory`: `initdb`, base backup, rewind, and adopting an existing database
+//! - `data_directory`: `initdb`, base backup, rewind, recovery, and adopting an existing database
 //! - `observe`: the state of the server
-//! - `operations`: starting and changing the server, and [`OsPostgres`] itself
+//! - `managed_server`: the node's connections to its server, and that server's settings
 //! - `backup`: backups and restores with pgBackRest
 //! - `upgrade`: major version upgrades
+//! - `operations`: starting and changing the server, and [`OsPostgres`] itself
 
 mod backup;
 mod configuration;
 mod data_directory;
-mod files;
+mod directory_state;
+pub mod files;
+mod managed_server;
 mod observe;
 mod operations;
 mod process;
@@ -38,10 +43,11 @@ pub use configuration::tls::ServerTls;
 pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::adopted_unlogged::UnloggedOutcome;
 pub use data_directory::leave_until_copied;
-pub use data_directory::restore::{Purpose, Recovered, RecoverySettings, is_unused, restore};
+pub use data_directory::restore::{
+    Purpose, Recovered, RecoverySettings, is_unused, restore_in_place,
+};
 pub use data_directory::roles::statements_for_roles;
 pub use data_directory::wal_directory::{check_no_old_wal, new_wal_option};
-pub use files::{remove_file, replace_file, sibling};
 pub use operations::{OsPostgres, ServerAccess};
 pub(crate) use process::kill::KillPermit;
 pub use process::kill::{KillReason, kill_server_blocking};

@@ -9,14 +9,13 @@ use itertools::Itertools;
 use pg_replica_node::event_log::DATABASE;
 use pg_replica_protocol::certificate_names::{admin_name, member_name, wildcard_name};
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, Timeline};
-use pg_replica_protocol::postgres::Unusable;
 use serde_json::{Value, json};
 
 use super::SavedCluster;
 use super::configuration::names;
-use super::data_directory::{unfinished_rewind, volumes};
+use super::data_directory::volumes;
+use super::directory_state::DirectoryState;
 use super::process::lease_file::{self, LeaseFile};
-use super::wal::completeness::{Missing, note_consistent};
 use super::wal::timeline_epochs::TimelineEpochs;
 
 fn sample(name: &str) -> PathBuf {
@@ -85,8 +84,7 @@ fn frozen_files_still_say_what_a_data_directory_lacks() {
     let data = root.path().join("files/data");
     std::os::unix::fs::symlink("../wal", data.join("pg_wal")).unwrap();
     assert!(volumes::check(&data).unwrap_err().to_string().contains("/wal is older"));
-    assert_eq!(unfinished_rewind::read(&data), Some(Unusable::AwaitsRewind));
-    let missing_at = |lsn| note_consistent(&data, Some(Lsn(lsn)), None).unwrap();
-    assert_eq!(missing_at(0x0300_005f), Missing::RecentCommits);
-    assert_eq!(missing_at(0x0300_0060), Missing::Nothing);
+    let state_at = |lsn| DirectoryState::note_consistent(&data, Some(Lsn(lsn)), None).unwrap();
+    assert!(state_at(0x0300_005f).may_lack_commits());
+    assert_eq!(state_at(0x0300_0060), DirectoryState::Ready);
 }

@@ -217,6 +217,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         links: [].into(),
         raft_write_ms: 0,
         primary_heard_ms: None,
+        settings_version: None,
         written_history: Default::default(),
     }
 }

@@ -8,6 +8,7 @@
 //! * The handlers in `changes` forward requests to the Raft leader through the [`Backend`].
 //! * A single table lists every endpoint and its required role, which `authorization` enforces.
 //! * Clients build their requests with [`requests`], and the node decodes the same structs.
+//! * [`procedures`] combine several requests, as in a rolling restart.
 //!
 //! This module does not open any sockets. The [`router`] is served by the `http` module.
 
@@ -21,6 +22,7 @@ pub mod fixtures;
 mod metric_set;
 mod monitor;
 mod pages;
+pub mod procedures;
 pub mod requests;
 mod response;
 #[cfg(test)]

@@ -25,8 +25,13 @@ use crate::event_log::RecentHistory;
 /// `maintain` and `record_history` may be called at any time. Second, `stop` may be called while
 /// another operation is running, in which case the interrupted operation fails.
 pub trait Postgres: Clone + Send + Sync + 'static {
-    /// Returns the server's state without changing anything. A server that does not respond within
-    /// `OBSERVE_TIMEOUT` is reported as `Process::Hung`.
+    /// Returns the server's state. A server that does not respond within `OBSERVE_TIMEOUT` is
+    /// reported as `Process::Hung`.
+    ///
+    /// An observation may record what it has learned, such as a new timeline or that the directory
+    /// has caught up, and may finish the bookkeeping of a promotion. It never changes the server's
+    /// role, upstream or WAL, with one exception: a server whose data directory has vanished is
+    /// killed before it is reported as down.
     ///
     /// The fields must be read in the order `sync`, `receiver`, `flush_lsn`, because the protocol
     /// relies on two inferences. If `sync` is in effect, `flush_lsn` covers every commit

@@ -2,7 +2,11 @@
 //!
 //! An outage starts when an epoch ends, or earlier if the Raft leader detects that commits have
 //! stopped. The outage lasts until commits are possible again, which may be long after the
-//! promotion. Outages are recorded only for the history and `status`, and never affect a decision.
+//! promotion.
+//!
+//! Whether an outage is in progress matters to a few decisions, none of which concerns safety:
+//! `can-stop` refuses during one, backups wait for its end, and standbys put off work that would
+//! slow a failover. Its recorded duration is only for the history and `status`.
 
 use std::collections::BTreeSet;
 

@@ -233,6 +233,10 @@ pub struct Report {
     pub activity: Option<Activity>,
     /// Additional information for `status`.
     pub details: Details,
+    /// The version of the settings that `details` reflects; `None` while the member has yet to
+    /// apply the parameters of its current settings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings_version: Option<u64>,
     /// The URL of the member's HTTP API, such as `https://10.0.0.1:8008`.
     pub api: Option<String>,
     /// This member's progress in copying the history to the event log. The values are the epoch of

@@ -16,6 +16,10 @@ pub enum PostgresError {
     /// on the primary, so repeated failures get a longer backoff.
     #[error("{}", .0.reveal())]
     CopyFailed(Diagnostic),
+    /// A rewind failed although its source was reachable. A retry may succeed, but the cause may
+    /// also be in the data directory.
+    #[error("{}", .0.reveal())]
+    RewindFailed(Diagnostic),
     /// The operation failed on a full or failing disk, so it says nothing about the data directory.
     #[error("{}", .0.reveal())]
     Disk(Diagnostic),
@@ -31,7 +35,7 @@ pub enum PostgresError {
 impl ToDiagnostic for PostgresError {
     fn to_diagnostic(&self) -> Diagnostic {
         match self {
-            Self::Transient(why) | Self::CopyFailed(why) => why.clone(),
+            Self::Transient(why) | Self::CopyFailed(why) | Self::RewindFailed(why) => why.clone(),
             Self::Disk(why) | Self::Permanent(why) => why.clone(),
             Self::Unknown(why) => diagnostic!("outcome unknown: {}", why),
         }

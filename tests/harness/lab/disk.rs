@@ -1,9 +1,10 @@
-//! Disks that can be full, slow or stalled. Each host gets two of them if the scenario includes
-//! disk faults.
+//! Disks that can be full, slow or stalled, or lose power. Each host gets two of them if the
+//! scenario includes such faults.
 //!
 //! Each disk is a loop-mounted image file in the lab's directory. To fill a disk, we create a file
 //! that uses up the remaining space. To stall it, we freeze the file system, which puts any writer
-//! into uninterruptible sleep. A slow disk is frozen repeatedly, with short breaks in between.
+//! into uninterruptible sleep. A slow disk is frozen repeatedly, with short breaks in between. In a
+//! power failure, the file system is shut down without writing its caches or its journal.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,7 +13,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::{FallocateFlags, fallocate, statvfs, syncfs};
+use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
+use rustix::mount::{UnmountFlags, unmount};
 
 use super::{Lab, LinkKind, run};
 
@@ -36,6 +39,12 @@ impl Disks {
     /// Creates and mounts both disks.
     pub fn make(store: &Path, data: &Path) -> io::Result<Self> {
         Ok(Self { store: Disk::make(store, STORE_BYTES)?, data: Disk::make(data, DATA_BYTES)? })
+    }
+
+    /// See [`Disk::lose_power`].
+    pub fn lose_power(&mut self) -> io::Result<()> {
+        self.store.lose_power()?;
+        self.data.lose_power()
     }
 
     /// Ends all disk faults.
@@ -72,16 +81,43 @@ pub struct Disk {
 impl Disk {
     /// Creates a disk, and mounts it.
     pub fn make(at: &Path, bytes: u64) -> io::Result<Self> {
-        let image = at.with_extension("disk");
+        let image = image_of(at);
         File::create_new(&image)?.set_len(bytes)?;
         // The file system is complete at once, and reserves no blocks for root.
-        let format = "-qFm0 -O ^has_journal -E lazy_itable_init=0";
+        let format = "-qFm0 -J size=8 -E lazy_itable_init=0,lazy_journal_init=0";
         let image = image.display().to_string();
         let format: Vec<&str> = format.split(' ').chain([image.as_str()]).collect();
         run("mkfs.ext4", &format)?;
         fs::create_dir_all(at)?;
-        run("mount", &["-o", "loop", &image, &at.display().to_string()])?;
+        mount(at)?;
         Ok(Self { at: at.to_owned(), speed: DiskSpeed::Normal, freeze_loop: None, full: false })
+    }
+
+    /// Drops every write that has not been synced, and mounts the disk again. Its users must have
+    /// been killed.
+    pub fn lose_power(&mut self) -> io::Result<()> {
+        self.remove_delay()?;
+        self.load(&image_of(&self.at))?;
+        self.apply_speed()
+    }
+
+    /// Saves the content of the disk as an image. Nothing may be writing to it.
+    pub fn save(&self, image: &Path) -> io::Result<()> {
+        syncfs(File::open(&self.at)?)?;
+        copy_image(&image_of(&self.at), image)
+    }
+
+    /// Shuts the file system down, and mounts a copy of this image instead.
+    ///
+    /// The old file system cannot simply be mounted again. It lives on until every mount namespace
+    /// that was created in the meantime has ended.
+    pub fn load(&self, image: &Path) -> io::Result<()> {
+        shut_down(&self.at)?;
+        let copy = self.at.with_extension("copy");
+        copy_image(image, &copy)?;
+        unmount(&self.at, UnmountFlags::DETACH)?;
+        fs::rename(copy, image_of(&self.at))?;
+        mount(&self.at)
     }
 
     /// Sets how long writes take from now on.
@@ -180,6 +216,32 @@ impl FreezeLoop {
             .join()
             .map_err(|_| io::Error::other("the thread that slows down a disk has panicked"))?
     }
+}
+
+fn image_of(at: &Path) -> PathBuf {
+    at.with_extension("disk")
+}
+
+fn copy_image(from: &Path, to: &Path) -> io::Result<()> {
+    run("cp", &["--sparse=always", &from.display().to_string(), &to.display().to_string()])
+}
+
+/// By default, ext4 makes up for some missing syncs, and writes its journal every five seconds.
+fn mount(at: &Path) -> io::Result<()> {
+    let [image, at] = [&image_of(at), at].map(|path| path.display().to_string());
+    run("mount", &["-t", "ext4", "-o", "loop,noauto_da_alloc,commit=600", &image, &at])
+}
+
+/// Stops all writing to the device at once.
+fn shut_down(at: &Path) -> io::Result<()> {
+    const EXT4_IOC_SHUTDOWN: Opcode = opcode::read::<u32>(b'X', 125);
+    const EXT4_GOING_FLAGS_NOLOGFLUSH: u32 = 2;
+    let directory = File::open(at)?;
+    // SAFETY: despite its direction bits, this request only reads one `u32`.
+    unsafe {
+        ioctl(directory, Setter::<EXT4_IOC_SHUTDOWN, u32>::new(EXT4_GOING_FLAGS_NOLOGFLUSH))?
+    };
+    Ok(())
 }
 
 /// Takes all the space that is left. Writes into existing files still work.

@@ -424,11 +424,6 @@ fn an_interrupted_restore_with_a_tablespace_can_be_repeated() {
     spawn_restore(&mut cluster, &storage);
     let tablespace = cluster.path(SPARE, "mnt/fast");
     within(LIMIT, "the tablespace has files", || fs::read_dir(&tablespace).unwrap().count() > 0);
-    // The restore notices its new directory within a tenth of a second.
-    let record = cluster.path(SPARE, "data.restoring.json");
-    within(LIMIT, "it is recorded", || {
-        fs::read_to_string(&record).unwrap_or_default().contains("fast")
-    });
     cluster.kill(SPARE);
     assert!(!fs::exists(cluster.data_dir(SPARE)).unwrap(), "the restore was not interrupted");
 

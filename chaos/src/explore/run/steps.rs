@@ -93,6 +93,7 @@ impl<'a> Explorer<'a> {
         };
         self.note(format!("the power fails on {off:?}; late: {late:?}"));
         self.world.kill_hosts(&off);
+        off.iter().for_each(|node| self.world.drop_unsynced_writes(*node));
         let mut ran = Ok(());
         for node in members.iter().copied() {
             let context = Context { actor: action.actor, node, chance };

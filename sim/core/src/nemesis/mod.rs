@@ -65,7 +65,7 @@ pub trait FaultInjector {
     /// Puts the data directory of a host back to this event's snapshot, or with `whole_host` all of
     /// its disks. Returns `false` and does nothing if there is no snapshot of a usable directory,
     /// or if another member has lost its own.
-    fn restore(&self, _event: usize, _node: NodeId, _whole_host: bool) -> bool {
+    fn restore(&self, _event: usize, _node: NodeId, _whole_host: bool, _from_backup: bool) -> bool {
         false
     }
     /// Boots a clone of a host under another address. Returns the number of the new host.
@@ -409,8 +409,8 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 *self.down.entry((node, Process::Host)).or_default() += 1;
                 (true, Some(Undo::Restart(node, Process::Host)))
             }
-            Fault::Older { whole_host, .. } => {
-                let hit = self.machines.restore(index, node, *whole_host);
+            Fault::Older { whole_host, from_backup, .. } => {
+                let hit = self.machines.restore(index, node, *whole_host, *from_backup);
                 let is_off = hit && *whole_host;
                 *self.down.entry((node, Process::Host)).or_default() += u32::from(is_off);
                 (hit, is_off.then_some(Undo::Restart(node, Process::Host)))

@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, SystemId, Timeline, WalPosition};
-use pg_replica_protocol::postgres::{TimelineOrigin, Upstream, timeline_of_promotion};
+use pg_replica_protocol::postgres::{
+    Observation, Process, TimelineOrigin, Upstream, timeline_of_promotion,
+};
 use pg_replica_protocol::rules::Rules;
 
 use crate::record::facts::Row;
@@ -83,6 +85,13 @@ pub(super) struct Upgraded {
     pub(super) has_bundle: bool,
 }
 
+/// Marks a directory that may lack commits, until it has caught up with a primary.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Restored {
+    /// The end of the primary's WAL when they first connected.
+    catch_up_to: Option<Lsn>,
+}
+
 #[derive(Clone, Debug)]
 pub struct Directory {
     /// The PostgreSQL system identifier.
@@ -113,6 +122,7 @@ pub struct Directory {
     /// Whether the first segment of a timeline was received only in part. It begins with a copy of
     /// the previous timeline's WAL, and PostgreSQL reads this copy instead of the complete segment.
     pub has_partial_segment: bool,
+    pub(super) restored: Option<Restored>,
     /// Set if a major upgrade has made this database.
     pub(super) upgraded: Option<Upgraded>,
     /// Whether `pg_upgrade` works on it, or was interrupted.
@@ -148,6 +158,7 @@ impl Directory {
             replay_lsn: FIRST_LSN,
             min_recovery: None,
             has_partial_segment: false,
+            restored: None,
             upgraded: None,
             is_converting: false,
             old_version: None,
@@ -168,6 +179,7 @@ impl Directory {
         let mut copy = self.clone();
         copy.lose_unflushed();
         copy.old_version = None;
+        copy.restored = None;
         copy.clean = true;
         copy.has_damaged_file = false;
         copy.standby_signal = true;
@@ -177,6 +189,24 @@ impl Directory {
         copy.has_partial_segment = false;
         copy.replay_lsn = copy.flush_lsn;
         copy
+    }
+
+    /// What `pg_replica restore --standby` makes of a backup of this directory.
+    #[must_use]
+    pub fn restored_from_backup(&self) -> Self {
+        Self { restored: Some(Restored::default()), ..self.backup() }
+    }
+
+    /// Adds the mark of a restore to the observation, or ends it if the server has caught up.
+    pub(super) fn observe_restored(&mut self, seen: &mut Observation) {
+        let Some(Restored { catch_up_to }) = &mut self.restored else { return };
+        *catch_up_to = catch_up_to.or(seen.receiver.and_then(|receiver| receiver.upstream_end));
+        if catch_up_to.is_some() && seen.flush_lsn >= *catch_up_to {
+            self.restored = None;
+        } else {
+            seen.restored = true;
+            seen.complete &= seen.process == Process::Up;
+        }
     }
 
     /// Puts a standby of the next major version in the place of this directory. It has the same

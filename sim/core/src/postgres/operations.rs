@@ -209,13 +209,17 @@ impl Postgres for SimPostgres {
         let second_directory = lock(&self.checked).clone().or(old.map(|_| SecondDirectory::Old));
         let run = state.running.as_ref().filter(|run| run.role == ServerRole::Primary);
         let run = run.filter(|_| process == Process::Up);
-        Ok(Observation {
+        let mut seen = Observation {
             second_directory,
             client_commits: run.map_or(0, |run| run.client_commits),
             last_commit_lsn: run.map(|run| run.last_commit),
             has_stopped_commits: run.is_some_and(|run| *lock(&core.revoked) == Some(run.epoch)),
             ..observation_of(&mut state, process, self.server.core().rules)
-        })
+        };
+        if let Some(directory) = &mut state.directory {
+            directory.observe_restored(&mut seen);
+        }
+        Ok(seen)
     }
 
     async fn ended(&self) {
@@ -378,9 +382,7 @@ impl Postgres for SimPostgres {
         state.parameters.clone_from(parameters);
         state.pending.clear();
         if let Some(run) = &state.running {
-            let waits = |name: &&str| run.parameters.get(*name) != parameters.get(*name);
-            let names = FIXED_AT_START.into_iter().filter(waits);
-            state.pending = names.map(str::to_owned).collect();
+            state.pending = fixed_differently(&run.parameters, parameters);
             state.reloads += 1;
         }
         Ok(())
@@ -535,8 +537,17 @@ impl fmt::Debug for SimPostgres {
 /// Parameters that need a restart.
 const FIXED_AT_START: [&str; 2] = ["max_connections", "shared_buffers"];
 
+/// The parameters that differ, and that need a restart.
+pub(super) fn fixed_differently(
+    running: &BTreeMap<String, String>,
+    wanted: &BTreeMap<String, String>,
+) -> Vec<String> {
+    let differs = |name: &&str| running.get(*name) != wanted.get(*name);
+    FIXED_AT_START.into_iter().filter(differs).map(str::to_owned).collect()
+}
+
 /// Whether the server accepts this value. The parameters that the model knows are numbers.
-fn is_valid_value(name: &str, value: &str) -> bool {
+pub(super) fn is_valid_value(name: &str, value: &str) -> bool {
     let amount = FIXED_AT_START.contains(&name) || name == "work_mem";
     !amount || value.starts_with(|first: char| first.is_ascii_digit())
 }

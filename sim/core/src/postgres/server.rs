@@ -12,7 +12,8 @@ use pg_replica_protocol::postgres::{Process, ServerRole};
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::Notify;
 
-use super::durable::{Directory, InterruptedPromotion, Retained};
+use super::durable::{Directory, InterruptedPromotion, Restored, Retained};
+use super::operations::{fixed_differently, is_valid_value};
 use super::state::{Ending, Phase, Running, State};
 use super::wire::{Input, Registry};
 use crate::env::clock::true_now;
@@ -147,7 +148,20 @@ impl Server {
         let behind = || Directory::new(FOREIGN_SYSTEM_ID, None, Epoch::default()).backup();
         let mut directory = if is_complete { foreign() } else { behind() };
         directory.is_adopted = true;
+        directory.restored = (!is_complete).then(Restored::default);
         self.0.state().directory = Some(directory);
+    }
+
+    /// Whether the running server uses other values than these, and only a restart can change that.
+    #[must_use]
+    pub fn needs_restart_for(&self, parameters: &BTreeMap<String, String>) -> bool {
+        let is_valid = parameters.iter().all(|(name, value)| is_valid_value(name, value));
+        let state = self.0.state();
+        is_valid
+            && state
+                .running
+                .as_ref()
+                .is_some_and(|run| !fixed_differently(&run.parameters, parameters).is_empty())
     }
 
     /// Replaces the host by an empty one.
@@ -249,6 +263,7 @@ impl Server {
             | PostgresFlaw::ReplayStuck
             | PostgresFlaw::LongTransaction
             | PostgresFlaw::RewindFails
+            | PostgresFlaw::RewindRefused
             | PostgresFlaw::BaseBackupFails
             | PostgresFlaw::DiskStall
             | PostgresFlaw::PostmasterHang

@@ -118,6 +118,9 @@ pub(super) async fn rewind(
     let (fork, end) = tool
         .with_directory(|directory| Ok((find_fork(directory, &before)?, directory.flush_lsn())))?;
     if end > fork.at {
+        if tool.core.state().flaws.has(PostgresFlaw::RewindRefused) {
+            return Err(PostgresError::RewindFailed("pg_rewind: permission denied".into()));
+        }
         tool.rewind_to(fork, source, &before).await?;
     }
     tool.with_directory(|directory| {
@@ -238,7 +241,7 @@ impl<'a> Tool<'a> {
         self.core.record_replacement(&mut self.core.state(), diverged);
         self.wait_for_tool(Duration::from_millis(380), Duration::from_secs(4)).await?;
         if self.core.state().flaws.has(PostgresFlaw::RewindFails) {
-            return Err(PostgresError::Transient("the rewind was interrupted".into()));
+            return Err(PostgresError::RewindFailed("the rewind was interrupted".into()));
         }
         let after = self.copy_source(source, true).await?;
         self.with_directory(|directory| {
@@ -246,6 +249,7 @@ impl<'a> Tool<'a> {
             directory.flush_to(before.flush_lsn());
             directory.min_recovery = Some((after.origin().timeline, after.flush_lsn()));
             directory.broken = false;
+            directory.restored = None;
             Ok(())
         })
     }

@@ -62,7 +62,7 @@ impl ClusterRequest {
             Self::SetRepository { repository } => {
                 Configure(json!({ "backup": { "repository": repository } })).into()
             }
-            Self::SetParameter { parameter, value } => {
+            Self::SetParameter { parameter, value, .. } => {
                 Configure(json!({ "parameters": { parameter: value } })).into()
             }
             Self::Grant { holder } => {

@@ -84,6 +84,9 @@ pub enum Fault {
         /// loses power, its Raft store is older as well, and it boots after the event's `for`.
         #[serde(rename = "fault", with = "values::whole_host")]
         whole_host: bool,
+        /// Whether the data directory comes from `pg_replica restore --standby`.
+        #[serde(default, skip_serializing_if = "values::is_default")]
+        from_backup: bool,
     },
     /// A second host boots from a snapshot of this one's disks, under another address. It runs
     /// until the event ends.
@@ -380,7 +383,10 @@ pub enum PostgresFlaw {
     /// A transaction with many subtransactions is open. A standby that starts without an upstream
     /// then accepts no connections until it has received WAL from a primary.
     LongTransaction,
+    /// A rewind fails half-way.
     RewindFails,
+    /// A rewind fails before it has changed anything.
+    RewindRefused,
     /// A base backup fails half-way.
     BaseBackupFails,
     /// A primary writes 4 MB of WAL in one go, once.
@@ -440,6 +446,7 @@ impl PostgresFlaw {
                 | Self::CheckpointerStuck
                 | Self::LongTransaction
                 | Self::RewindFails
+                | Self::RewindRefused
                 | Self::BaseBackupFails
                 | Self::WalsenderStuck
         )

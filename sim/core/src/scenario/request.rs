@@ -85,6 +85,9 @@ pub enum ClusterRequest {
         parameter: String,
         /// Its value, as PostgreSQL shows it.
         value: String,
+        /// Whether a rolling restart follows, as with `config set --restart`.
+        #[serde(default, skip_serializing_if = "values::is_default")]
+        restart: bool,
     },
     /// Give the role `operator` to a certificate.
     Grant {
@@ -150,6 +153,18 @@ impl ClusterRequest {
     pub fn allow_failover(node: NodeId) -> Self {
         let target = Target::Node(node);
         Self::Tag { target, priority: 1, no_failover: false, no_sync: None, no_load_balance: None }
+    }
+
+    /// Whether it is a `force-quorum` without this member.
+    #[must_use]
+    pub fn declares_lost(&self, node: NodeId) -> bool {
+        matches!(self, Self::ForceQuorum { lost } if lost.contains(&node))
+    }
+
+    /// Whether it is followed by a rolling restart.
+    #[must_use]
+    pub fn restarts(&self) -> bool {
+        matches!(self, Self::SetParameter { restart: true, .. })
     }
 
     /// Whether it goes through Raft, so that it has an ID and I10 covers it.
@@ -221,7 +236,10 @@ impl fmt::Display for ClusterRequest {
             Self::SetLease { lease } => write!(f, "change the lease to {}", write_duration(*lease)),
             Self::SetMaxLag { max_lag } => write!(f, "change max_lag to {max_lag} bytes"),
             Self::SetRepository { repository } => write!(f, "back up to {repository}"),
-            Self::SetParameter { parameter, value } => write!(f, "set {parameter} = {value}"),
+            Self::SetParameter { parameter, value, restart } => {
+                write!(f, "set {parameter} = {value}")?;
+                f.write_str(if *restart { ", and restart" } else { "" })
+            }
             Self::Tag { target, priority, no_failover, no_sync, no_load_balance } => {
                 let ineligible = if *no_failover { ", no_failover" } else { "" };
                 write!(f, "tag {target} with priority {priority}{ineligible}")?;

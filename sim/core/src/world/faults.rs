@@ -254,7 +254,7 @@ impl FaultInjector for World {
         }
     }
 
-    fn restore(&self, event: usize, node: NodeId, whole_host: bool) -> bool {
+    fn restore(&self, event: usize, node: NodeId, whole_host: bool, from_backup: bool) -> bool {
         let snapshot = lock(&self.snapshots).remove(&(event, node));
         let Some((member, HostSnapshot { data, files })) = self.member(node).zip(snapshot) else {
             return false;
@@ -273,7 +273,9 @@ impl FaultInjector for World {
         }
         // A volume has to be unmounted to go back, which takes the node's service down with it.
         let node_ran = self.crash(node, Process::Node);
-        data.into_iter().for_each(|data| member.server.restore(data));
+        if let Some(data) = data {
+            member.server.restore(if from_backup { data.restored_from_backup() } else { data });
+        }
         if node_ran {
             self.start_node(node);
         }

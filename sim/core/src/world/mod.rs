@@ -28,6 +28,7 @@ mod operator;
 mod outages;
 mod rare_states;
 mod recovery;
+mod rolling_restart;
 mod routers;
 mod server_facts;
 mod service_log;

@@ -70,8 +70,16 @@ impl RequestChannel for World {
     fn new_id(&self, name: Option<u32>) -> CommandId {
         let mut turns = lock(&self.turns);
         turns.request_id += u64::from(name.is_none());
-        // An ID of the plan cannot collide with the counted ones.
-        CommandId(name.map_or(turns.request_id, |name| u64::from(name) << 32))
+        match name {
+            // An ID of the plan cannot collide with the counted ones.
+            Some(name) => CommandId(u64::from(name) << 32),
+            // Complete nodes make requests too. Next to their IDs, a mere count would look expired.
+            None if self.has_http() => CommandId::fresh(
+                wall_time(WALL_START, true_now()).0,
+                turns.request_id.reverse_bits(),
+            ),
+            None => CommandId(turns.request_id),
+        }
     }
 
     fn is_member(&self, node: NodeId) -> bool {
@@ -95,12 +103,17 @@ impl RequestChannel for World {
             self.oracle.request_sent(id);
         }
         let end = match delivery {
-            Delivery::Http(call) => self.ask_over_http(id, request, &call).await,
+            Delivery::Http(call) => {
+                self.ask_over_http(id, &call, |to| !request.declares_lost(*to)).await
+            }
             Delivery::Proposal(request) => self.propose_until_known(id, request).await,
             Delivery::Direct(node, request) => self.ask_member(node, request).await,
         };
         if is_checked {
             self.oracle.request_answered(id, &end);
+        }
+        if request.restarts() && matches!(end, RequestAnswer::Known(RequestOutcome::Done(_))) {
+            return Box::pin(self.restart_pending()).await;
         }
         end
     }
@@ -122,17 +135,17 @@ impl World {
     }
 
     /// I10: repeats a request with the same ID, which must be carried out once.
-    async fn ask_over_http(
+    pub(super) async fn ask_over_http(
         &self,
         id: CommandId,
-        request: &ClusterRequest,
         call: &ApiRequest,
+        remains: impl Fn(&NodeId) -> bool,
     ) -> RequestAnswer {
         // An operator logs in to a host whose node runs, and that the request does not declare
         // lost.
         let remains = |to: &NodeId| {
             self.member(*to).is_some_and(|member| member.host.is_running(ProcessKind::Node))
-                && !matches!(request, ClusterRequest::ForceQuorum { lost } if lost.contains(to))
+                && remains(to)
         };
         let limit = true_now() + Self::REQUEST_LIMIT;
         while true_now() < limit {
@@ -262,7 +275,9 @@ impl World {
                 let backup = [("repository".into(), Some(repository.clone()))].into();
                 change(SettingsChange { backup, ..unchanged })
             }
-            ClusterRequest::SetParameter { parameter, value } => set_parameter(parameter, value),
+            ClusterRequest::SetParameter { parameter, value, .. } => {
+                set_parameter(parameter, value)
+            }
             ClusterRequest::Grant { holder } => grant_operator(holder),
             ClusterRequest::Revoke { holder } => ControlRequest::Revoke { name: holder.clone() },
             &ClusterRequest::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {

@@ -27,4 +27,3 @@ pub(super) mod saved_cluster;
 mod schedule;
 pub(super) mod stanzas;
 pub(super) mod tasks;
-mod unfinished;

@@ -22,7 +22,8 @@ use tokio::time::{sleep, timeout};
 use crate::OsClock;
 use crate::postgres::configuration::instance::{PostgresInstance, command_for};
 use crate::postgres::configuration::names::NODE_ROLE;
-use crate::postgres::data_directory::CONTROL_FILE;
+use crate::postgres::directory_state::CONTROL_FILE;
+use crate::postgres::files::volatile;
 use crate::postgres::programs::{run, run_with};
 use crate::postgres::wal::parse_lsn;
 
@@ -252,7 +253,7 @@ impl Repository {
         let parent = self.config.path().with_file_name("");
         let directory = tempfile::tempdir_in(parent).with_context(failed)?;
         let file = directory.path().join(name);
-        std::fs::write(&file, bytes).with_context(failed)?;
+        volatile::replace_file(&file, bytes).with_context(failed)?;
         // Disable the queue limit. Otherwise, if the queue were full, pgBackRest would drop the
         // file and still report success.
         let mut command = self.command(&["archive-push", "--reset-archive-push-queue-max"]);

@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use std::{fs, io};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use itertools::Itertools;
@@ -17,31 +17,30 @@ use pg_replica_protocol::diagnostic::ToDiagnostic;
 use pg_replica_protocol::ids::{SystemId, Timeline};
 use tokio::time::sleep;
 
-use crate::guard::kill_copy_tools;
-
-use crate::postgres::configuration::instance::{PostgresInstance, make_directory};
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::user_files;
-use crate::postgres::data_directory::restore::{Purpose, Recovered, RecoverySettings, restore};
-use crate::postgres::data_directory::wal_directory::{
-    new_wal_directory, own_directory_of, remove_with_wal,
+use crate::postgres::data_directory::restore::{Purpose, Recovered, RecoverySettings, recover};
+use crate::postgres::data_directory::staging::{self, Staging};
+use crate::postgres::data_directory::tablespaces;
+use crate::postgres::directory_state::{
+    DirectoryState, StagedWork, UnfinishedRestore, staging_directory,
 };
-use crate::postgres::data_directory::{move_into_place, tablespaces};
-use crate::postgres::files::{is_empty, remove_directory, remove_file, replace_file, sibling};
-use crate::postgres::process::kill::{KillReason, kill_server_blocking};
+use crate::postgres::files::{
+    is_empty, make_directory, remove_directory, remove_file, replace_file, volatile,
+};
+use crate::postgres::process::server_log;
 use crate::postgres::wal::archive::start_of;
-use crate::postgres::wal::completeness;
 use crate::postgres::wal::control_file::ControlFile;
 
 use super::remaining_wal::TAIL_SUFFIX;
 use super::repository::{Patience, Repository, StanzaInfo};
 use super::saved_cluster::{ACCESS_FILES, SavedState};
 use super::stanzas;
-use super::unfinished::UnfinishedRestore;
 
 /// The pauses in seconds before the attempts to fetch a WAL file.
 const FETCH_PAUSES: &str = "0 0 1 2 4 8";
-/// How often the restore looks for the tablespace directories that it has created.
-const CLAIM_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a running restore records that it is still active. It does so for two intervals ahead.
+const ACTIVITY_INTERVAL: Duration = Duration::from_secs(1);
 const SEGMENT_NAME_LENGTH: usize = 24;
 
 /// What the operator wants to restore.
@@ -74,8 +73,8 @@ pub struct Restore {
 pub struct StagedRestore {
     /// States the backup, the timeline and the last replayed commit.
     pub summary: String,
-    work: PathBuf,
-    _lock: fs::File,
+    state: DirectoryState,
+    staging: Staging,
 }
 
 impl Restore {
@@ -146,10 +145,10 @@ impl Restore {
         if !is_empty(&instance.data).unwrap_or(false) {
             occupied.push(instance.data.clone());
         }
-        let unfinished = UnfinishedRestore::load(&work_directory(instance));
+        let leftovers = leftovers(&instance.data).unwrap_or_default();
         for tablespace in self.tablespaces().into_iter().flatten() {
             let contents = tablespaces::contents(tablespace).unwrap_or(vec![tablespace.clone()]);
-            occupied.extend(contents.into_iter().filter(|it| !unfinished.owns(it)));
+            occupied.extend(contents.into_iter().filter(|it| !leftovers.contains(it)));
         }
         occupied
     }
@@ -176,77 +175,98 @@ impl Restore {
             installation.with_context(|| format!("the backup requires PostgreSQL {major}"))?;
         instance.installation.change_to(&installation);
         instance.prepare().context("could not prepare this host for the restore")?;
-        let lock = fs::File::open(instance.socket_directory())?;
-        lock.try_lock().ok().context("another restore is running on this host")?;
-
-        let mut work = PostgresInstance { data: work_directory(instance), ..instance.clone() };
-        self.saved.cluster.add_recovery_parameters(&mut work.parameters);
-        kill_server_blocking(&work.data, KillReason::LeftoverTemporaryServer);
-        kill_copy_tools(&work.data);
-        remove_file(&work.data.join("postmaster.pid"))?;
-        self.discard_unusable_work(&work)
-            .with_context(|| format!("could not prepare {}", work.data.display()))?;
+        let staging = Staging::claim(instance).await?;
+        let mut staged = PostgresInstance { data: staging.path(), ..instance.clone() };
+        self.saved.cluster.add_recovery_parameters(&mut staged.parameters);
+        let work = self.resume_or_begin(&instance.data, &staging).await;
+        let work = work.with_context(|| format!("could not prepare {}", staged.data.display()))?;
 
         let restored = tokio::select! {
-            restored = self.restore_into(&work, report) => restored,
-            Err(why) = self.keep_claiming_tablespaces(&work.data) => Err(why.into()),
+            restored = self.restore_into(&instance.data, &staged, &work, report) => restored,
+            Err(why) = self.stay_active(&staging, &work) => Err(why.into()),
         };
-        let claimed = self.claim_tablespaces(&work.data);
-        let summary = restored.map_err(|why| {
-            anyhow!(
-                "{why:#}\nThe unfinished work is kept in {}. Running the restore again resumes it.",
-                work.data.display()
-            )
-        })?;
-        claimed?;
-        Ok(StagedRestore { summary, work: work.data, _lock: lock })
+        match restored {
+            Ok((summary, state)) => Ok(StagedRestore { summary, state, staging }),
+            Err(why) => {
+                // If this fails too, the last record still runs out within seconds.
+                drop(staging.record(self.active_for(Duration::ZERO, work)));
+                bail!(
+                    "{why:#}\nThe unfinished work is kept in {}. Running the restore again \
+                     resumes it.",
+                    staged.data.display()
+                )
+            }
+        }
     }
 
-    /// Leaves either an empty directory, or one in which `--delta` works and is safe.
-    fn discard_unusable_work(&self, work: &PostgresInstance) -> io::Result<()> {
-        let earlier = UnfinishedRestore::load(&work.data);
+    /// Leaves either an empty staging directory, or one in which `--delta` works and is safe.
+    async fn resume_or_begin(&self, data: &Path, staging: &Staging) -> io::Result<StagedWork> {
+        let locations = self.tablespaces().cloned().unwrap_or_default();
+        let Some(mut work) = self.resumable_work(data)? else {
+            staging.discard().await?;
+            let work = StagedWork { tablespaces: locations, ..StagedWork::default() };
+            return staging.begin(self.active_for(2 * ACTIVITY_INTERVAL, work));
+        };
+        // This attempt may remove the links to tablespaces that an earlier one has created.
+        work.tablespaces.extend(staging::tablespaces_of(data, &work)?);
+        work.tablespaces.extend(locations);
+        let work = self.active_for(2 * ACTIVITY_INTERVAL, work);
+        staging.record(work.clone())?;
+        volatile::remove_file(&staging.path().join("postmaster.pid"))?;
+        Ok(work)
+    }
+
+    fn resumable_work(&self, data: &Path) -> io::Result<Option<StagedWork>> {
+        let Some(work) = StagedWork::read(data)? else { return Ok(None) };
+        let Some(earlier) = &work.restore else { return Ok(None) };
         // pgBackRest accepts `--delta` only if it finds one of these files.
-        let has_files =
-            ["backup.manifest", "PG_VERSION"].iter().any(|name| work.data.join(name).exists());
+        let staged = staging_directory(data);
+        let has_files = ["backup.manifest", "PG_VERSION"].iter().any(|it| staged.join(it).exists());
         // `--delta` overwrites whatever is in a tablespace, and other options may select others.
-        let is_safe = self.tablespaces().is_some()
-            || (earlier.command == self.command() && owns_tablespaces(&earlier, &work.data));
-        if !has_files || !is_safe {
-            earlier.own_directories().try_for_each(|it| remove_directory(it))?;
-            remove_with_wal(work, &work.data)?;
-            make_directory(&work.data)?;
-        }
-        UnfinishedRestore::update(&work.data, |record| record.command = self.command())
+        let knows_tablespaces = self.tablespaces().is_some() || earlier.command == self.command();
+        let present = directories_in(&staging::tablespaces_of(data, &work)?)?;
+        let owns_tablespaces = present == staging::own_directories(data, &work)?;
+        Ok((has_files && knows_tablespaces && owns_tablespaces).then_some(work))
     }
 
-    async fn keep_claiming_tablespaces(&self, work: &Path) -> io::Result<Infallible> {
+    fn active_for(&self, span: Duration, work: StagedWork) -> StagedWork {
+        let active_until = SystemTime::now() + span;
+        StagedWork {
+            restore: Some(UnfinishedRestore { command: self.command(), active_until }),
+            ..work
+        }
+    }
+
+    async fn stay_active(&self, staging: &Staging, work: &StagedWork) -> io::Result<Infallible> {
         loop {
-            self.claim_tablespaces(work)?;
-            sleep(CLAIM_INTERVAL).await;
+            sleep(ACTIVITY_INTERVAL).await;
+            staging.record(self.active_for(2 * ACTIVITY_INTERVAL, work.clone()))?;
         }
     }
 
-    /// The tablespace locations were unoccupied at the start, so everything in them is ours.
-    fn claim_tablespaces(&self, work: &Path) -> io::Result<()> {
-        let linked = tablespaces::used_by(work).unwrap_or_default();
-        let directories = directories_in(self.tablespaces().into_iter().flatten().chain(&linked));
-        UnfinishedRestore::update(work, |record| record.claim(directories))
-    }
-
-    async fn restore_into(&self, work: &PostgresInstance, report: impl Fn(&str)) -> Result<String> {
-        let mut repository = Repository::new(work, &self.request.settings, self.stanza())?;
+    /// Returns the summary, and the state of the recovered directory.
+    async fn restore_into(
+        &self,
+        data: &Path,
+        staged: &PostgresInstance,
+        work: &StagedWork,
+        report: impl Fn(&str),
+    ) -> Result<(String, DirectoryState)> {
+        let mut repository = Repository::new(staged, &self.request.settings, self.stanza())?;
         repository.patience = Patience::Long;
-        let label = self.copy(&repository, work, &report).await?;
+        let label = self.copy(&repository, staged, work.wal_directory.as_deref(), &report).await?;
         // Read these first, because their file may be reverted.
-        let mut settings = RecoverySettings::read(work);
+        let mut settings = RecoverySettings::read(staged);
         settings.set("restore_command", self.restore_command(settings.get("restore_command")));
-        self.prepare_recovery(work, &report)
+        self.prepare_recovery(data, staged, &report)
             .await
-            .with_context(|| format!("could not prepare {}", work.data.display()))?;
+            .with_context(|| format!("could not prepare {}", staged.data.display()))?;
 
         // List the archive before the recovery, because a running cluster keeps adding to it.
-        let newest = newest_wal_file(&repository, chosen_timeline(work, &settings).await?).await;
-        let recovered = restore(work, self.request.purpose, &settings, &report).await?;
+        let newest = newest_wal_file(&repository, chosen_timeline(staged, &settings).await?).await;
+        let log_position = server_log::length(staged);
+        let recovered =
+            recover(staged, self.request.purpose, &settings, log_position, &report).await?;
         if self.request.purpose == Purpose::NewCluster
             && !settings.has_target()
             && let Err(why) = newest.and_then(|newest| check_end(&recovered, newest.as_deref()))
@@ -259,27 +279,26 @@ impl Restore {
             );
             report(&format!("WARNING: {why:#}"));
         }
-        Ok(format!("Restored backup {label} {recovered}."))
+        Ok((format!("Restored backup {label} {recovered}."), recovered.state))
     }
 
     /// Runs `pgbackrest restore`, and returns the label of the backup that it chose.
     async fn copy(
         &self,
         repository: &Repository,
-        work: &PostgresInstance,
+        staged: &PostgresInstance,
+        wal_directory: Option<&Path>,
         report: impl Fn(&str),
     ) -> Result<String> {
         let options = &self.request.options;
         let mut command = repository.command(&["restore"]);
         // pgBackRest refuses a second `--pg1-path`, which would direct `--delta` at other data.
-        command.arg(format!("--pg1-path={}", work.data.display()));
-        command.args(options).current_dir(&work.data);
-        if !is_empty(&work.data)? && !options.iter().any(|it| it == "--delta") {
+        command.arg(format!("--pg1-path={}", staged.data.display()));
+        command.args(options).current_dir(&staged.data);
+        if !is_empty(&staged.data)? && !options.iter().any(|it| it == "--delta") {
             command.arg("--delta");
         }
-        if let Some(parent) = &work.wal_parent {
-            let wal = own_directory_of(work, &work.data);
-            let wal = wal.unwrap_or_else(|| new_wal_directory(parent));
+        if let Some(wal) = wal_directory {
             command.arg(format!("--link-map=pg_wal={}", wal.display()));
         }
 
@@ -296,11 +315,11 @@ impl Restore {
 
     async fn prepare_recovery(
         &self,
-        work: &PostgresInstance,
+        data: &Path,
+        staged: &PostgresInstance,
         report: impl Fn(&str),
     ) -> io::Result<()> {
-        self.claim_tablespaces(&work.data)?;
-        remove_later_tablespaces(&work.data)?;
+        remove_later_tablespaces(data)?;
         // The replay of `CREATE TABLESPACE` fails if its directory does not exist. That matters
         // only if the WAL contains such a record.
         for directory in self.tablespaces().into_iter().flatten() {
@@ -310,14 +329,14 @@ impl Restore {
         }
         for file in ACCESS_FILES {
             let Some(rules) = self.saved.cluster.access_file(file) else { continue };
-            if file.own_rules(work).as_deref() != Some(rules) {
-                replace_file(&work.data.join(file.name()), rules.as_bytes())?;
+            if file.own_rules(staged).as_deref() != Some(rules) {
+                replace_file(&staged.data.join(file.name()), rules.as_bytes())?;
             }
             // Remove the last known good copy of the file, because it still contains the outdated
             // rules from the backup.
-            remove_file(&file.copy(work))?;
+            remove_file(&file.copy(staged))?;
         }
-        revert_broken_parameters(work, report).await
+        revert_broken_parameters(staged, report).await
     }
 
     /// Wraps the `restore_command` that pgBackRest has written, which exits with 1 only if a file
@@ -347,26 +366,18 @@ impl Restore {
 
 impl StagedRestore {
     /// Moves the database into the data directory.
-    pub fn install(self, instance: &PostgresInstance) -> Result<()> {
-        completeness::set_restored(&instance.data)
-            .and_then(|()| completeness::set_complete(&self.work))
-            .and_then(|()| move_into_place(&self.work, &instance.data))
-            .and_then(|()| UnfinishedRestore::remove(&self.work))
-            .with_context(|| format!("could not create {}", instance.data.display()))
+    pub async fn install(self) -> Result<()> {
+        Ok(self.staging.install(self.state, None).await?)
     }
-}
-
-fn work_directory(instance: &PostgresInstance) -> PathBuf {
-    sibling(&instance.data, "restoring")
 }
 
 /// The timeline that recovery will follow, or `None` if it looks for the newest one.
 async fn chosen_timeline(
-    work: &PostgresInstance,
+    staged: &PostgresInstance,
     settings: &RecoverySettings,
 ) -> Result<Option<Timeline>> {
     Ok(match settings.get("recovery_target_timeline") {
-        "current" => Some(ControlFile::read(work).await?.checkpoint_timeline),
+        "current" => Some(ControlFile::read(staged).await?.checkpoint_timeline),
         other => other.parse().ok().map(Timeline),
     })
 }
@@ -418,40 +429,38 @@ fn check_end(recovered: &Recovered, newest: Option<&str>) -> Result<()> {
 }
 
 /// The directories that PostgreSQL has created in these tablespace locations.
-fn directories_in<'a>(locations: impl IntoIterator<Item = &'a PathBuf>) -> Vec<PathBuf> {
-    locations.into_iter().flat_map(|it| tablespaces::contents(it).unwrap_or_default()).collect()
+fn directories_in(locations: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
+    locations.iter().map(|location| tablespaces::contents(location)).flatten_ok().collect()
 }
 
-/// Whether the tablespaces of the staged database still contain only what the restore put there.
-fn owns_tablespaces(record: &UnfinishedRestore, work: &Path) -> bool {
-    let linked = tablespaces::used_by(work).unwrap_or_default();
-    directories_in(&linked).iter().all(|directory| record.owns(directory))
+/// The tablespace directories that an unfinished restore or base backup has created.
+fn leftovers(data: &Path) -> io::Result<Vec<PathBuf>> {
+    StagedWork::read(data)?.map_or(Ok(Vec::new()), |staged| staging::own_directories(data, &staged))
 }
 
 /// Removes the tablespaces that an earlier attempt created and that this backup lacks. They hold
 /// pages from a later time, which replay would keep.
-fn remove_later_tablespaces(work: &Path) -> io::Result<()> {
-    let used = directories_in(&tablespaces::used_by(work)?);
-    let record = UnfinishedRestore::load(work);
-    let mut later = record.own_directories().filter(|it| !used.contains(it));
-    later.try_for_each(fs::remove_dir_all)
+fn remove_later_tablespaces(data: &Path) -> io::Result<()> {
+    let used = directories_in(&tablespaces::used_by(&staging_directory(data))?)?;
+    let mut later = leftovers(data)?.into_iter().filter(|it| !used.contains(it));
+    later.try_for_each(|directory| remove_directory(&directory))
 }
 
 /// The backup's `postgresql.conf` may contain a typo that the running cluster tolerated, or include
 /// a file that is missing on this host. Reverting to the last known good copy fixes both problems,
 /// because that copy has the included files inlined.
 async fn revert_broken_parameters(
-    work: &PostgresInstance,
+    staged: &PostgresInstance,
     report: impl Fn(&str),
 ) -> io::Result<()> {
-    for broken in user_files::check(work).await? {
+    for broken in user_files::check(staged).await? {
         if broken.file.has_parameters()
-            && let Some(warning) = user_files::revert(work, broken.file)?
+            && let Some(warning) = user_files::revert(staged, broken.file)?
         {
             report(&format!("WARNING: {warning}\nDETAIL: {}", broken.to_diagnostic().reveal()));
         }
     }
-    user_files::include_for_start_by_hand(work);
+    user_files::include_for_start_by_hand(staged);
     Ok(())
 }
 
@@ -470,6 +479,7 @@ mod tests {
                 end: Lsn(end),
                 segment_bytes: 16 << 20,
                 last_commit: None,
+                state: DirectoryState::Ready,
             };
             check_end(&recovered, Some(newest)).is_ok()
         };

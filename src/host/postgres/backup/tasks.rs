@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::OsClock;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{briefly_blocking, remove_file};
-use crate::postgres::operations::ManagedServer;
+use crate::postgres::managed_server::ManagedServer;
 
 use super::remaining_wal::has_stopped_without_successor;
 use super::repository::{Repository, config_text};

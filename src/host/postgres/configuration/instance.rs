@@ -1,9 +1,9 @@
 //! The PostgreSQL instance that this node manages: its paths, port and certificates.
 
 use std::collections::BTreeMap;
-use std::fs::{DirBuilder, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::process::Command;
 
 use crate::account::SECRET_VARIABLES;
 use crate::mounts::Disks;
-use crate::postgres::files::{remove_file, replace_file};
+use crate::postgres::files::{make_directory, replace_file, volatile};
 
 use super::conninfo::FORWARDING_PORT;
 use super::installation::Installation;
@@ -118,7 +118,7 @@ impl PostgresInstance {
     /// Listens on [`Self::api_socket`], whose directory is accessible only to the node's account.
     pub fn listen_for_sql_functions(&self) -> io::Result<UnixListener> {
         let socket = self.api_socket();
-        remove_file(&socket)?;
+        volatile::remove_file(&socket)?;
         UnixListener::bind(&socket)
     }
 
@@ -251,8 +251,4 @@ pub(crate) fn shell_word(path: &Path) -> String {
 /// Free space on the file system that contains `path`, or `u64::MAX` if unknown.
 pub(crate) fn free_bytes(path: &Path) -> u64 {
     rustix::fs::statvfs(path).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
-}
-
-pub(crate) fn make_directory(directory: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }

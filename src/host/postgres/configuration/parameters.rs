@@ -12,7 +12,7 @@ use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::postgres::PostgresError;
 
-use crate::postgres::files::{replace_file, transient};
+use crate::postgres::files::{replace_file, transient, volatile};
 use crate::postgres::programs::{run, run_with};
 
 use super::instance::PostgresInstance;
@@ -127,9 +127,10 @@ pub(crate) async fn check(
     let directory = tempfile::tempdir_in(instance.socket_directory()).map_err(transient)?;
     let lines = parameters.iter().map(|(name, value)| format!("{name} = {}\n", quoted(value)));
     let file = directory.path().join("postgresql.conf");
-    fs::write(file, lines.collect::<String>()).map_err(transient)?;
+    volatile::replace_file(&file, lines.collect::<String>().as_bytes()).map_err(transient)?;
     // Avoid a log message about this file being missing.
-    fs::write(directory.path().join("postgresql.auto.conf"), "").map_err(transient)?;
+    let alter_system = directory.path().join("postgresql.auto.conf");
+    volatile::replace_file(&alter_system, b"").map_err(transient)?;
     let mut command = instance.command("postgres");
     command.arg("-D").arg(directory.path()).args(["-C", "cluster_name"]);
     let mut reasons = Vec::new();

@@ -10,9 +10,9 @@ use std::{fs, io};
 use pg_replica_node::net::{Certificates, Pem, TlsError, client_config_for_any_member};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::postgres::files::replace_file;
+use crate::postgres::files::{make_directory, replace_file};
 
-use super::instance::{PostgresInstance, make_directory};
+use super::instance::PostgresInstance;
 use super::revocation::Revocation;
 
 /// The certificates of a member that runs PostgreSQL.

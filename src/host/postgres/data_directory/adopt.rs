@@ -16,19 +16,18 @@ use crate::postgres::configuration::names::NODE_ROLE;
 use crate::postgres::configuration::parameters;
 use crate::postgres::configuration::settings::{self, DEFAULTS, ServerSettings, WAL_KEEP_MB_MAX};
 use crate::postgres::configuration::user_files::{self, BrokenFile};
-use crate::postgres::files::{remove_file, replace_file, sync_file_system};
+use crate::postgres::directory_state::{DirectoryState, record_file, sync_volumes};
+use crate::postgres::files::{make_directory, remove_file, replace_file};
 use crate::postgres::process::postmaster::is_running;
 use crate::postgres::programs::run;
 use crate::postgres::replication::user_slots;
-use crate::postgres::wal::completeness;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 use crate::postgres::wal::waldump::WalReader;
 
-use super::restore::RECOVERY_FILE;
+use super::check_startable;
 use super::roles::adopt_roles;
-use super::{check_startable, unneeded_file};
 
 /// Where Debian keeps `postgresql.conf`, in a directory per version and cluster.
 const DEBIAN_DIRECTORY: &str = "/etc/postgresql";
@@ -71,7 +70,6 @@ pub async fn adopt(
         is_standby && !accept_data_loss && !has_all_commits(instance, &control, timeline).await?;
     let signal = instance.data.join("standby.signal");
     instance.prepare().with_context(cannot_prepare)?;
-    remove_file(&unneeded_file(&instance.data)).with_context(cannot_prepare)?;
     copy_configuration(instance, config_dir)?;
     let kept = configure(instance, &control).await.with_context(cannot_prepare)?;
     if !is_standby {
@@ -84,16 +82,18 @@ pub async fn adopt(
     user_files::include_for_start_by_hand(instance);
     replace_file(&signal, b"").with_context(cannot_prepare)?;
     super::volumes::forget(&instance.data).with_context(cannot_prepare)?;
+    sync_volumes(&instance.data).await.with_context(cannot_prepare)?;
+    // A standby must never look adopted without also being known to lack commits.
     if is_missing_commits {
-        completeness::set_restored(&instance.data).with_context(cannot_prepare)?;
-    } else {
-        completeness::set_complete(&instance.data).with_context(cannot_prepare)?;
+        let state = DirectoryState::Restored { catch_up_to: None };
+        state.write(&instance.data).with_context(cannot_prepare)?;
     }
     let mut epochs = TimelineEpochs::read(&instance.data).with_context(cannot_prepare)?;
     epochs.is_adopted = true;
     epochs.write(&instance.data).with_context(cannot_prepare)?;
-    remove_file(&instance.data.join(RECOVERY_FILE)).with_context(cannot_prepare)?;
-    sync_file_system(instance.data.clone()).await.with_context(cannot_prepare)?;
+    if !is_missing_commits {
+        DirectoryState::Ready.write(&instance.data).with_context(cannot_prepare)?;
+    }
     Ok(Adopted { system_id: control.system_id, timeline, is_standby, is_missing_commits, kept })
 }
 
@@ -176,6 +176,13 @@ fn has_role(data: &Path) -> io::Result<bool> {
 /// belongs to a standby.
 pub(super) async fn check(instance: &PostgresInstance) -> anyhow::Result<(ControlFile, bool)> {
     let data = instance.data.display();
+    if DirectoryState::read(&instance.data)?.unusable(&instance.data).is_some() {
+        bail!(
+            "{data} cannot be adopted, because a rewind, restore or upgrade has not finished \
+             there; if you have replaced the directory since, delete {}",
+            record_file(&instance.data).display()
+        );
+    }
     check_startable(instance)?;
     check_stopped(instance)?;
     let epochs = TimelineEpochs::read(&instance.data)?;
@@ -269,7 +276,7 @@ fn copy_conf_d(instance: &PostgresInstance, config_dir: &Path) -> io::Result<()>
         return Ok(());
     }
     let copy = instance.data.join("conf.d");
-    fs::create_dir_all(&copy)?;
+    make_directory(&copy)?;
     for entry in fs::read_dir(&directory)? {
         let entry = entry?;
         if entry.path().extension().is_some_and(|extension| extension == "conf") {

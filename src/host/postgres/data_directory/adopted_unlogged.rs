@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use super::relfilenode_of;
 use super::unlogged::{INIT, database_directories, file_names, unlogged_bytes};
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{remove_file, replace_file, sync_directory};
+use crate::postgres::files::{Batch, in_batch, remove_file, replace_file};
 use crate::postgres::wal::control_file::ControlFile;
 
 /// This marker file exists from step 1 to step 3. It records the checkpoint at which the files were
@@ -119,9 +119,9 @@ fn save(data: &Path, control: &ControlFile) -> io::Result<()> {
         return Ok(());
     }
     replace_file(&data.join(MARKER), checkpoint.as_bytes())?;
-    in_each_database(data, |directory, names| {
+    in_each_database(data, |batch, directory, names| {
         for name in sibling_forks(names, INIT) {
-            fs::hard_link(directory.join(name), directory.join(format!("{SAVED}{name}")))?;
+            batch.hard_link(&directory.join(name), &directory.join(format!("{SAVED}{name}")))?;
         }
         Ok(())
     })
@@ -136,31 +136,33 @@ fn has_unlogged_relations(data: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-fn put_back(directory: &Path, names: &[String]) -> io::Result<()> {
+fn put_back(batch: &mut Batch, directory: &Path, names: &[String]) -> io::Result<()> {
     for saved in names {
         let Some(name) = saved.strip_prefix(SAVED) else { continue };
         let relation = relfilenode_of(name);
         let init = directory.join(format!("{relation}{INIT}"));
         if init.try_exists()? {
-            fs::rename(init, directory.join(format!("{relation}{HIDDEN}")))?;
+            batch.rename(&init, &directory.join(format!("{relation}{HIDDEN}")))?;
         }
-        fs::rename(directory.join(saved), directory.join(name))?;
+        batch.rename(&directory.join(saved), &directory.join(name))?;
     }
     Ok(())
 }
 
 /// Undoes step 2. A later promotion would fail if it found a main fork next to an init fork.
-fn remove_put_back(directory: &Path, names: &[String]) -> io::Result<()> {
-    sibling_forks(names, HIDDEN).into_iter().try_for_each(|name| remove_file(&directory.join(name)))
+fn remove_put_back(batch: &mut Batch, directory: &Path, names: &[String]) -> io::Result<()> {
+    let forks = sibling_forks(names, HIDDEN);
+    forks.into_iter().try_for_each(|name| batch.remove_file(&directory.join(name)))
 }
 
 fn finish(data: &Path) -> io::Result<()> {
-    in_each_database(data, |directory, names| {
+    in_each_database(data, |batch, directory, names| {
         for name in names {
             if name.starts_with(SAVED) {
-                remove_file(&directory.join(name))?;
+                batch.remove_file(&directory.join(name))?;
             } else if let Some(relation) = name.strip_suffix(HIDDEN) {
-                fs::rename(directory.join(name), directory.join(format!("{relation}{INIT}")))?;
+                let init = directory.join(format!("{relation}{INIT}"));
+                batch.rename(&directory.join(name), &init)?;
             }
         }
         Ok(())
@@ -168,17 +170,16 @@ fn finish(data: &Path) -> io::Result<()> {
     remove_file(&data.join(MARKER))
 }
 
-/// Applies `change` to each database directory and syncs it. Does nothing unless the marker exists.
+/// Applies `change` to each database directory. Does nothing unless the marker exists.
 fn in_each_database(
     data: &Path,
-    change: impl Fn(&Path, &[String]) -> io::Result<()>,
+    change: impl Fn(&mut Batch, &Path, &[String]) -> io::Result<()>,
 ) -> io::Result<()> {
     if !is_pending(data) {
         return Ok(());
     }
     for directory in database_directories(data)? {
-        change(&directory, &file_names(&directory)?)?;
-        sync_directory(&directory)?;
+        in_batch(|batch| change(batch, &directory, &file_names(&directory)?))?;
     }
     Ok(())
 }

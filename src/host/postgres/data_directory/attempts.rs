@@ -1,10 +1,9 @@
-//! Tracks failed rewinds and base backups, so that we do not retry forever or fill the disk.
+//! Tracks failed rewinds and base backups, so that retries vary and do not fill the disk.
 
 use std::io;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use tokio::time::Instant;
@@ -15,10 +14,6 @@ use crate::postgres::files::blocking;
 use super::retained;
 use super::tablespaces::Shortage;
 
-/// Maximum number of failed rewinds before we fall back to a base backup. Failures are counted only
-/// if the source is reachable. The total backoff between these attempts is long enough to outlast a
-/// restart of the source.
-const REWIND_FAILURES_MAX: u32 = 6;
 /// A base backup that ran out of disk space is retried when more space becomes available. It is
 /// also retried after this interval, in case the database has shrunk.
 const NO_SPACE_PAUSE: Duration = Duration::from_hours(1);
@@ -33,7 +28,6 @@ pub(crate) struct Attempts(Mutex<Failures>);
 
 #[derive(Debug, Default)]
 struct Failures {
-    rewinds: u32,
     /// The number of base backups started, including any that hung and were canceled.
     copies: usize,
     /// The range of WAL that has already been saved in preparation for a rewind.
@@ -59,17 +53,6 @@ impl Attempts {
     /// Resets the failure history once the data directory has been repaired.
     pub(super) fn forget(&self) {
         *self.0.lock() = Failures::default();
-    }
-
-    /// Records a failed rewind and returns the error to report. After too many failures, the error
-    /// is reported as permanent.
-    pub(super) fn count_failed_rewind(&self, why: PostgresError) -> PostgresError {
-        let mut failures = self.0.lock();
-        failures.rewinds += 1;
-        if failures.rewinds < REWIND_FAILURES_MAX {
-            return why;
-        }
-        PostgresError::Permanent(diagnostic!("{} ({} times in a row)", why, REWIND_FAILURES_MAX))
     }
 
     /// Records a base backup attempt, and returns the standbys to consider as its source. The

@@ -1,9 +1,8 @@
 //! Replaces the data directory with a base backup of another member (`pg_basebackup`).
 
-use std::os::unix::fs::PermissionsExt;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
-use std::{fs, io};
 
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
@@ -15,22 +14,18 @@ use crate::guard::kill_copy_tools;
 use crate::postgres::configuration::conninfo::conninfo;
 use crate::postgres::configuration::installation::Installation;
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{
-    is_empty, remove_file, replace_file, sibling, sync_directory, sync_file_system, transient,
-};
+use crate::postgres::directory_state::{DirectoryState, StagedWork};
+use crate::postgres::files::{is_empty, replace_file, transient};
 use crate::postgres::process::POLL_INTERVAL;
 use crate::postgres::process::session::{Session, SessionError, connect_for_copy, session_options};
 use crate::postgres::programs::run;
-use crate::postgres::wal::completeness;
 
 use super::attempts::Attempts;
 use super::copy_progress::CopyProgress;
+use super::staging::Staging;
 use super::tablespaces::{self, CopiedTablespace};
-use super::wal_directory::{new_wal_option, remove_with_wal};
-use super::{
-    QUERY_TIMEOUT, SIZE_TIMEOUT, kill_orphaned_tools, move_into_place, retained, unfinished_rewind,
-    unneeded_file, volumes,
-};
+use super::wal_directory::wal_option;
+use super::{QUERY_TIMEOUT, SIZE_TIMEOUT, retained, volumes};
 
 /// How long to wait for the primary to accept logins from a new member. This normally takes a
 /// fraction of a second.
@@ -69,11 +64,8 @@ pub(crate) async fn base_backup(
     let client = connect_for_copy(instance, &primary.address).await?;
     check_is_primary(primary, &client).await?;
     let source = tablespaces::of_source(&client).await.map_err(not_started)?;
-    let copy = sibling(&instance.data, "copy");
-    remove_unfinished_copy(instance)
-        .await
-        .and_then(|()| fs::create_dir(&copy))
-        .map_err(transient)?;
+    let staging = Staging::claim(present).await.map_err(transient)?;
+    staging.discard().await.map_err(transient)?;
     free_shared_memory(present).await;
     let shortage = tablespaces::shortage(&instance.data, &source);
     if let Some(shortage) = shortage.or_else(|| attempts.known_shortage(instance)) {
@@ -82,18 +74,23 @@ pub(crate) async fn base_backup(
     }
     let standbys = attempts.next_sources(standbys);
     let tablespaces = tablespaces::plan(source).map_err(transient)?;
+    let locations = tablespaces.iter().map(|it| it.to.clone()).collect();
+    let work = StagedWork { tablespaces: locations, ..StagedWork::default() };
+    let work = staging.begin(work).map_err(transient)?;
+    tablespaces::create(&tablespaces)?;
     // Choosing a source forces a checkpoint, so all cheaper checks come first.
     let source = choose_source(instance, primary, &client, standbys).await;
     drop(client);
-    fs::set_permissions(&copy, fs::Permissions::from_mode(0o700)).map_err(transient)?;
+
+    let copy = staging.path();
     let mut command = instance.command("pg_basebackup");
     // pg_basebackup forks a WAL streaming process, which survives if its parent is killed. We find
     // both processes by their working directory.
     command.current_dir(&copy).arg("-D").arg(&copy);
     command.args(["-d", &conninfo(instance, source), "-X", "stream", "-c", "fast"]);
-    command.arg("--no-password").env("PGOPTIONS", session_options(instance));
-    command.args(instance.wal_parent.as_deref().map(new_wal_option));
-    tablespaces::create(instance, &tablespaces)?;
+    // The installation syncs the whole file system instead.
+    command.args(["--no-password", "--no-sync"]).env("PGOPTIONS", session_options(instance));
+    command.args(work.wal_directory.as_deref().map(wal_option));
     for CopiedTablespace { from, to } in &tablespaces {
         let escaped = |path: &str| path.replace('=', "\\=");
         let mapping = format!("{}={}", escaped(from), escaped(&to.to_string_lossy()));
@@ -104,27 +101,22 @@ pub(crate) async fn base_backup(
     drop(running);
     if let Err(why) = copied {
         // Clean up now, because the disk may be full and the next attempt may be a long way off.
-        drop(remove_unfinished_copy(instance).await);
+        drop(staging.discard().await);
         return Err(PostgresError::CopyFailed(why.to_diagnostic()));
     }
-    volumes::forget(&copy).map_err(transient)?;
-    replace_file(&copy.join("standby.signal"), b"").map_err(transient)?;
-    let directories = [copy.clone(), copy.join("pg_wal")].into_iter();
-    for directory in directories.chain(tablespaces.into_iter().map(|it| it.to)) {
-        sync_file_system(directory).await.map_err(transient)?;
+    install(present, staging).await.map_err(transient)
+}
+
+async fn install(instance: &PostgresInstance, staging: Staging) -> io::Result<()> {
+    volumes::forget(&staging.path())?;
+    replace_file(&staging.path().join("standby.signal"), b"")?;
+    if is_empty(&instance.data)? {
+        return staging.install(DirectoryState::Ready, None).await;
     }
-    if is_empty(&instance.data).map_err(transient)? {
-        move_into_place(&copy, &instance.data).map_err(transient)?;
-    } else {
-        retained::replace_data(instance, &copy)?;
-        sync_directory(instance.data.parent().unwrap_or(Path::new("/"))).map_err(transient)?;
-    }
-    present.installation.change_to(&instance.installation);
-    tablespaces::keep(instance).map_err(transient)?;
-    // These marker files applied to the old data directory, and are now stale.
-    remove_file(&unneeded_file(&instance.data)).map_err(transient)?;
-    unfinished_rewind::remove(&instance.data).map_err(transient)?;
-    completeness::set_complete(&instance.data).map_err(transient)
+    let retained = retained::data_path(instance);
+    staging.install(DirectoryState::Ready, Some(&retained)).await?;
+    tracing::info!("retained the old data directory as {}", retained.display());
+    Ok(())
 }
 
 /// A new member may try to connect before the primary has added its certificate name to
@@ -145,19 +137,6 @@ async fn connect_when_admitted(
             result => return result,
         }
     }
-}
-
-async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
-    let copy = sibling(&instance.data, "copy");
-    let owned_instance = instance.clone();
-    // Also kill any orphaned pg_rewind, which runs in the node's home directory. It opens files by
-    // path, so it would otherwise write into the new data directory.
-    let directories = vec![copy.clone(), instance.home.clone()];
-    let clear = move || {
-        remove_with_wal(&owned_instance, &copy)?;
-        tablespaces::remove_leftovers(&owned_instance)
-    };
-    kill_orphaned_tools(directories, clear).await
 }
 
 /// A killed server leaves files in `/dev/shm`, and only a server started on the same data directory

@@ -10,6 +10,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::postgres::files::blocking;
+use crate::postgres::files::interruptions::step;
 use crate::postgres::programs::{Printed, run_with};
 
 use super::retained;
@@ -39,9 +40,14 @@ impl CopyProgress {
     ) -> Result<Printed, PostgresError> {
         let _running = Running(self);
         command.arg("--progress");
+        let program = command.as_std().get_program().to_owned();
         let note = |line: &str| {
             on_line(line);
             let progress = parse(line);
+            if progress.is_some() && self.get().is_none() {
+                // Lets a test interrupt the tool in mid-copy. It cannot be made to fail from here.
+                drop(step("copy with", Path::new(&program)));
+            }
             self.set(progress.or_else(|| self.get()));
             progress.is_some()
         };

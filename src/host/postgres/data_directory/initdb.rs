@@ -7,16 +7,16 @@ use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::settings::{self, ServerSettings};
-use crate::postgres::files::{is_empty, sibling, sync_file_system, transient};
-use crate::postgres::process::kill::{KillReason, kill_server_blocking};
+use crate::postgres::directory_state::{DirectoryState, StagedWork};
+use crate::postgres::files::{is_empty, transient};
 use crate::postgres::programs::run;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 
 use super::copy_progress::CopyProgress;
 use super::roles::create_roles;
-use super::wal_directory::{check_no_old_wal, new_wal_option, remove_with_wal};
-use super::{kill_orphaned_tools, move_into_place};
+use super::staging::Staging;
+use super::wal_directory::{check_no_old_wal, wal_option};
 
 /// Runs `initdb` for `cluster`, and records that the first timeline was created in `epoch`.
 pub(crate) async fn initdb(
@@ -30,17 +30,12 @@ pub(crate) async fn initdb(
         let why = diagnostic!("could not create a database cluster because {} is not empty", data);
         return Err(PostgresError::Permanent(why));
     }
-    let new = sibling(&instance.data, "new");
-    let leftover = new.clone();
-    let owned_instance = instance.clone();
-    let clear = move || {
-        // A single-user server from an interrupted attempt may still be running there.
-        kill_server_blocking(&leftover, KillReason::LeftoverTemporaryServer);
-        remove_with_wal(&owned_instance, &leftover)
-    };
-    kill_orphaned_tools(vec![instance.home.clone()], clear).await.map_err(transient)?;
+    let staging = Staging::claim(instance).await.map_err(transient)?;
+    staging.discard().await.map_err(transient)?;
     let is_new = instance.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal);
     is_new.map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
+    let work = staging.begin(StagedWork::default()).map_err(transient)?;
+    let new = staging.path();
     let mut command = instance.command("initdb");
     // If the node is killed, initdb keeps running. The restarted node uses this working directory
     // to find the orphaned process.
@@ -50,9 +45,9 @@ pub(crate) async fn initdb(
         .arg(&new)
         .args(["-U", &instance.superuser, "--encoding", "UTF8", "--locale", "C.UTF-8"])
         .args(["--data-checksums", "--auth-local", "peer", "--auth-host", "scram-sha-256"])
-        // We sync the whole file system at the end instead.
+        // The installation syncs the whole file system instead.
         .args(["--no-instructions", "--no-sync"])
-        .args(instance.wal_parent.as_deref().map(new_wal_option))
+        .args(work.wal_directory.as_deref().map(wal_option))
         // The user's options come last, so that they override ours.
         .args(&instance.initdb_options);
     progress.watch(&new, run(command)).await?;
@@ -66,9 +61,6 @@ pub(crate) async fn initdb(
     let new_instance = PostgresInstance { data: new.clone(), ..instance.clone() };
     settings::write(&new_instance, &ServerSettings::default()).map_err(transient)?;
     let system_id = ControlFile::read(&new_instance).await?.system_id;
-    for directory in [new.clone(), new.join("pg_wal")] {
-        sync_file_system(directory).await.map_err(transient)?;
-    }
-    move_into_place(&new, &instance.data).map_err(transient)?;
+    staging.install(DirectoryState::Ready, None).await.map_err(transient)?;
     Ok(system_id)
 }

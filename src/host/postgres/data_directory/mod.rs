@@ -1,10 +1,10 @@
 //! Creating, replacing and rewinding the data directory.
 //!
-//! `initdb` and base backups write to a sibling directory. The data directory is not replaced until
-//! the new one is complete, so an interrupted attempt changes nothing. A rewind, in contrast, works
-//! in place. If it is interrupted while copying files, only a base backup can repair the directory.
-//! Any data that existed only in a replaced or rewound directory is retained rather than deleted
-//! (I7).
+//! `initdb`, base backups and restores write to the [`staging`] directory. The data directory is
+//! not replaced until the new one is complete, so an interrupted attempt changes nothing. A rewind,
+//! in contrast, works in place. If it is interrupted while copying files, only a new copy can
+//! repair the directory. Any data that existed only in a replaced or rewound directory is retained
+//! rather than deleted (I7).
 
 pub(super) mod adopt;
 pub(super) mod adopted_unlogged;
@@ -17,26 +17,25 @@ pub(super) mod retained;
 pub(super) mod rewind;
 pub(super) mod roles;
 mod single_user;
+pub(super) mod staging;
 pub(super) mod tablespaces;
-pub(super) mod unfinished_rewind;
 pub(super) mod unlogged;
 pub(super) mod volumes;
 pub(super) mod wal_directory;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context, bail};
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::postgres::PostgresError;
-
-use crate::guard::kill_copy_tools;
+use pg_replica_protocol::postgres::{PostgresError, Unusable};
 
 use super::configuration::installation::major_version_of;
 use super::configuration::instance::PostgresInstance;
-use super::files::{blocking, replace_file, sibling};
+use super::directory_state::DirectoryState;
+use super::files::transient;
 use super::wal::control_file::ControlFile;
 use super::wal::timeline_epochs::TimelineEpochs;
 
@@ -45,25 +44,6 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for size queries, which are slow because the source server calls `stat` on every file.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A marker file next to the data directory. It indicates that the cluster does not need the
-/// existing database, so the next base backup may replace it.
-fn unneeded_file(data: &Path) -> PathBuf {
-    sibling(data, "unneeded")
-}
-
-/// Whether the next base backup may replace the database. The marker holds a copy of `pg_control`,
-/// so it stops matching as soon as a server is started. This protects a database that may have been
-/// used after it was marked.
-pub(super) fn is_unneeded(data: &Path) -> io::Result<bool> {
-    match fs::read(unneeded_file(data)) {
-        Ok(control) => Ok(control == fs::read(data.join(CONTROL_FILE))?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
-pub(super) const CONTROL_FILE: &str = "global/pg_control";
 
 /// PostgreSQL's `FirstNormalObjectId`. Relations created by `initdb` have lower file numbers.
 pub(super) const FIRST_USER_FILE: u64 = 16_384;
@@ -94,9 +74,9 @@ pub async fn leave_until_copied(instance: &PostgresInstance) -> anyhow::Result<(
              replace it with an empty one using initdb"
         );
     }
-    fs::read(instance.data.join(CONTROL_FILE))
-        .and_then(|control| replace_file(&unneeded_file(&instance.data), &control))
-        .with_context(|| format!("could not create a marker file next to {data}"))
+    DirectoryState::replaceable(&instance.data)
+        .and_then(|state| state.write(&instance.data))
+        .with_context(|| format!("could not record the state of {data}"))
 }
 
 /// Whether the data directory contains user tables, tablespaces or large objects.
@@ -126,13 +106,19 @@ fn has_tables(data: &Path) -> io::Result<bool> {
 /// backup would fix the problem. Missing binaries are therefore a transient error, since a new base
 /// backup would need the same binaries.
 pub(super) fn check_startable(instance: &PostgresInstance) -> Result<(), PostgresError> {
-    if unfinished_rewind::read(&instance.data).is_some() {
-        let data = instance.data.display();
-        return Err(PostgresError::Permanent(diagnostic!(
-            "the rewind of {} has not finished",
-            data
-        )));
-    }
+    let state = DirectoryState::read(&instance.data).map_err(transient)?;
+    let data = instance.data.display();
+    let why = match state.unusable(&instance.data) {
+        None => return check_binaries(instance),
+        Some(Unusable::Damaged(why)) => why,
+        Some(Unusable::AwaitsRewind) => diagnostic!("the rewind of {} has not finished", data),
+        Some(Unusable::InUpgrade) => diagnostic!("the upgrade of {} has not finished", data),
+    };
+    Err(PostgresError::Permanent(why))
+}
+
+/// Selects the binaries for the data directory, and checks that they include the extension.
+fn check_binaries(instance: &PostgresInstance) -> Result<(), PostgresError> {
     check_version(instance)?;
     let extension = instance.installation.require_extension();
     extension.map_err(|why| PostgresError::Transient(Diagnostic::public(why)))
@@ -180,26 +166,4 @@ pub(super) fn note_started(instance: &PostgresInstance) -> io::Result<()> {
         epochs.write(&instance.data)?;
     }
     Ok(())
-}
-
-/// Kills any orphaned `initdb`, `pg_basebackup` or `pg_rewind` processes in these directories.
-/// Afterward, calls `next` on a thread where blocking is allowed.
-async fn kill_orphaned_tools(
-    directories: Vec<PathBuf>,
-    next: impl FnOnce() -> io::Result<()> + Send + 'static,
-) -> io::Result<()> {
-    let work = move || {
-        for directory in directories {
-            kill_copy_tools(&directory);
-        }
-        next()
-    };
-    blocking(work).await
-}
-
-/// Renames a completed directory to `data`, which must be empty or missing. Existing data is safe,
-/// because `rename` fails on a non-empty target.
-pub(super) fn move_into_place(new: &Path, data: &Path) -> io::Result<()> {
-    fs::rename(new, data)?;
-    fs::File::open(data.parent().unwrap_or(Path::new("/")))?.sync_all()
 }

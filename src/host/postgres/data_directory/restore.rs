@@ -18,12 +18,12 @@ use tokio::time::sleep;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::settings::value_in;
-use crate::postgres::files::{remove_file, replace_file, sync_file_system};
+use crate::postgres::directory_state::{DirectoryState, sync_volumes};
+use crate::postgres::files::{remove_file, replace_file, volatile};
 use crate::postgres::process::kill::{KillReason, kill_server_blocking};
 use crate::postgres::process::server::remove_stale_locks;
 use crate::postgres::process::{POLL_INTERVAL, server_log};
 use crate::postgres::programs::error_lines;
-use crate::postgres::wal::completeness;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
@@ -31,13 +31,10 @@ use crate::postgres::wal::waldump::WalReader;
 
 use super::adopt::check_stopped;
 use super::single_user::{ANY_DATABASE, run_single_user};
-use super::{check_startable, unfinished_rewind, volumes};
+use super::{check_binaries, volumes};
 
 /// Where backup tools write recovery settings.
 const SETTINGS_FILE: &str = "postgresql.auto.conf";
-/// Exists in the data directory from the start of a recovery until the directory is adopted or is a
-/// standby. It holds the position in the server log at which the recovery started.
-pub(super) const RECOVERY_FILE: &str = "pg_replica.recovery";
 
 /// What PostgreSQL logs if there is no WAL left and the target was not reached.
 const TARGET_NOT_REACHED: &str = "recovery ended before configured recovery target was reached";
@@ -128,6 +125,15 @@ impl RecoverySettings {
         self.0.get(name).map_or("", String::as_str)
     }
 
+    fn require_restore_command(&self) -> Result<()> {
+        ensure!(
+            !self.get("restore_command").is_empty(),
+            "restore_command is not set, so PostgreSQL cannot read the archive; specify \
+             --restore-command, or have the backup tool write the setting to {SETTINGS_FILE}"
+        );
+        Ok(())
+    }
+
     /// Whether recovery stops at a target, rather than at the end of the WAL.
     #[must_use]
     pub fn has_target(&self) -> bool {
@@ -146,6 +152,8 @@ pub struct Recovered {
     pub(crate) segment_bytes: u64,
     /// The time of the last replayed commit, as PostgreSQL has logged it.
     pub(crate) last_commit: Option<String>,
+    /// The state of the recovered directory.
+    pub(in crate::postgres) state: DirectoryState,
 }
 
 impl fmt::Display for Recovered {
@@ -162,51 +170,90 @@ impl fmt::Display for Recovered {
 #[must_use]
 pub fn is_unused(instance: &PostgresInstance) -> bool {
     let is_only_adopted = |epochs: TimelineEpochs| epochs.is_adopted && !epochs.has_any();
-    instance.data.join(RECOVERY_FILE).exists()
+    matches!(DirectoryState::read(&instance.data), Ok(DirectoryState::AwaitsAdoption { .. }))
         || TimelineEpochs::read(&instance.data).is_ok_and(is_only_adopted)
 }
 
-/// Recovers the backup in the instance's data directory, and passes PostgreSQL's messages to
-/// `report`. After a failure or an interruption, it can be called again.
-pub async fn restore(
+/// Recovers a backup that another tool has copied into the data directory, and passes PostgreSQL's
+/// messages to `report`. After a failure or an interruption, it can be called again.
+pub async fn restore_in_place(
     instance: &PostgresInstance,
     purpose: Purpose,
     settings: &RecoverySettings,
     report: impl Fn(&str),
 ) -> Result<Recovered> {
-    let marker = instance.data.join(RECOVERY_FILE);
-    let earlier_log = fs::read_to_string(&marker).ok().and_then(|text| text.parse().ok());
-    if earlier_log.is_some() {
+    let data = instance.data.display();
+    let cannot_prepare = || format!("could not prepare {data}");
+    let state = DirectoryState::read(&instance.data).with_context(cannot_prepare)?;
+    if matches!(state, DirectoryState::Recovering { .. }) {
         kill_server_blocking(&instance.data, KillReason::LeftoverTemporaryServer);
     }
     check_stopped(instance)?;
-    let data = instance.data.display();
-    let cannot_prepare = || format!("could not prepare {data}");
-    let is_fresh = ["recovery.signal", "backup_label"].iter().any(|it| has_file(instance, it));
-    ensure!(
-        is_fresh || earlier_log.is_some(),
-        "{data} does not contain a freshly restored backup (neither backup_label nor \
-         recovery.signal exists); copy the backup into this directory first, or use --from"
-    );
-    let arguments = arguments(instance, purpose, settings);
-    // These marker files are stale now that the backup has replaced the data directory.
-    unfinished_rewind::remove(&instance.data).with_context(cannot_prepare)?;
-    volumes::forget(&instance.data).with_context(cannot_prepare)?;
-    completeness::set_complete(&instance.data).with_context(cannot_prepare)?;
-    check_startable(instance)?;
+    check_binaries(instance)?;
     instance.prepare().with_context(cannot_prepare)?;
 
-    let mut log = RecoveryLog::starting_at(server_log::length(instance));
-    if !is_fresh && has_left_recovery(instance).await? {
-        log = RecoveryLog::starting_at(earlier_log.unwrap_or_default());
+    let log_position = match state {
+        _ if is_fresh_backup(instance) => {
+            settings.require_restore_command()?;
+            server_log::length(instance)
+        }
+        DirectoryState::Recovering { log_position } => log_position,
+        DirectoryState::AwaitsAdoption { log_position } if purpose == Purpose::NewCluster => {
+            let mut log = RecoveryLog::starting_at(log_position);
+            log.read(instance, purpose, |_| {});
+            return find_end(instance, purpose, log_position, log.last_commit).await;
+        }
+        DirectoryState::Empty
+        | DirectoryState::Ready
+        | DirectoryState::Replaceable { .. }
+        | DirectoryState::AwaitsRewind
+        | DirectoryState::BeingRewound
+        | DirectoryState::NeedsWal
+        | DirectoryState::AwaitsAdoption { .. }
+        | DirectoryState::Restored { .. }
+        | DirectoryState::Converting { .. }
+        | DirectoryState::Unknown => bail!(
+            "{data} does not contain a freshly restored backup (neither backup_label nor \
+             recovery.signal exists); copy the backup into this directory first, or use --from"
+        ),
+    };
+    let recovering = DirectoryState::Recovering { log_position };
+    recovering.write(&instance.data).with_context(cannot_prepare)?;
+    let recovered = recover(instance, purpose, settings, log_position, report).await?;
+    // The tool that copied the backup may not have synced it.
+    sync_volumes(&instance.data).await.with_context(cannot_prepare)?;
+    recovered.state.clone().write(&instance.data).with_context(cannot_prepare)?;
+    Ok(recovered)
+}
+
+/// Whether recovery has yet to finish with a backup. `pg_rewind` also writes a `backup_label`.
+fn is_fresh_backup(instance: &PostgresInstance) -> bool {
+    let label = fs::read_to_string(instance.data.join("backup_label"));
+    has_file(instance, "recovery.signal")
+        || label.is_ok_and(|label| !label.contains("BACKUP METHOD: pg_rewind"))
+}
+
+/// Runs recovery in the instance's data directory, unless an earlier attempt has finished that. The
+/// messages of that attempt begin at `log_position` in the server log.
+pub(crate) async fn recover(
+    instance: &PostgresInstance,
+    purpose: Purpose,
+    settings: &RecoverySettings,
+    log_position: u64,
+    report: impl Fn(&str),
+) -> Result<Recovered> {
+    let cannot_prepare = || format!("could not prepare {}", instance.data.display());
+    check_binaries(instance)?;
+    volumes::forget(&instance.data).with_context(cannot_prepare)?;
+    let arguments = arguments(instance, purpose, settings);
+
+    let mut log = RecoveryLog::starting_at(log_position);
+    if !is_fresh_backup(instance) && has_left_recovery(instance).await? {
         log.read(instance, purpose, |_| {});
     } else {
-        ensure!(
-            !settings.get("restore_command").is_empty(),
-            "restore_command is not set, so PostgreSQL cannot read the archive; specify \
-             --restore-command, or have the backup tool write the setting to {SETTINGS_FILE}"
-        );
-        prepare_recovery(instance, purpose, log.position).with_context(cannot_prepare)?;
+        settings.require_restore_command()?;
+        log = RecoveryLog::starting_at(server_log::length(instance));
+        prepare_recovery(instance, purpose).with_context(cannot_prepare)?;
         let server = start(instance, &arguments).context("could not run postgres")?;
         let is_promoted = await_end(instance, server, || log.read(instance, purpose, &report));
         let has_succeeded = match (purpose, is_promoted.await?) {
@@ -218,7 +265,7 @@ pub async fn restore(
         }
     }
 
-    let recovered = find_end(instance, purpose, log.last_commit).await?;
+    let recovered = find_end(instance, purpose, log_position, log.last_commit).await?;
     match purpose {
         Purpose::Standby => finish_standby(instance).with_context(cannot_prepare)?,
         Purpose::NewCluster => {
@@ -227,7 +274,6 @@ pub async fn restore(
             }
         }
     }
-    sync_file_system(instance.data.clone()).await.with_context(cannot_prepare)?;
     Ok(recovered)
 }
 
@@ -245,18 +291,13 @@ async fn has_left_recovery(instance: &PostgresInstance) -> Result<bool> {
     Ok(control.crashed || (control.clean && !control.in_recovery))
 }
 
-fn prepare_recovery(
-    instance: &PostgresInstance,
-    purpose: Purpose,
-    log_position: u64,
-) -> io::Result<()> {
+fn prepare_recovery(instance: &PostgresInstance, purpose: Purpose) -> io::Result<()> {
     let file = |name: &str| instance.data.join(name);
     replace_file(&file("recovery.signal"), b"")?;
     if purpose == Purpose::NewCluster {
         remove_file(&file(timeline_epochs::FILE))?;
     }
-    replace_file(&file(RECOVERY_FILE), log_position.to_string().as_bytes())?;
-    replace_file(&hba_file(instance), b"local all all reject\n")?;
+    volatile::replace_file(&hba_file(instance), b"local all all reject\n")?;
     remove_file(&file("standby.signal"))?;
     remove_stale_locks(instance)
 }
@@ -316,6 +357,7 @@ impl RecoveryLog {
 async fn find_end(
     instance: &PostgresInstance,
     purpose: Purpose,
+    log_position: u64,
     last_commit: Option<String>,
 ) -> Result<Recovered> {
     let control = ControlFile::read(instance).await?;
@@ -332,6 +374,7 @@ async fn find_end(
             end,
             segment_bytes,
             last_commit,
+            state: DirectoryState::Restored { catch_up_to: None },
         });
     }
     // The promotion has added the target timeline to the history, even if recovery stopped before
@@ -345,14 +388,13 @@ async fn find_end(
         end: last.lsn,
         segment_bytes,
         last_commit,
+        state: DirectoryState::AwaitsAdoption { log_position },
     })
 }
 
 fn finish_standby(instance: &PostgresInstance) -> io::Result<()> {
     add_epochs(&instance.data)?;
-    completeness::set_restored(&instance.data)?;
     replace_file(&instance.data.join("standby.signal"), b"")?;
-    remove_file(&instance.data.join(RECOVERY_FILE))?;
     remove_file(&instance.data.join("recovery.signal"))
 }
 

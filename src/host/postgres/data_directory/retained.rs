@@ -8,13 +8,10 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use pg_replica_protocol::diagnostic;
-use pg_replica_protocol::postgres::PostgresError;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
-use crate::postgres::files::{remove_directory, sync_directory};
+use crate::postgres::files::{parent_of, remove_directory, rename};
 
 use super::tablespaces;
 use super::wal_directory::{own_directory_of, remove_with_wal};
@@ -24,46 +21,23 @@ use super::wal_directory::{own_directory_of, remove_with_wal};
 const DATA: &str = "data-retained";
 const WAL: &str = "wal-retained";
 
-/// Retains the data directory and moves `new` into its place. The two are swapped atomically where
-/// possible, because in plugin mode the service cannot start without a data directory.
-pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<(), PostgresError> {
-    // Stay in the same parent directory, because a rename cannot cross file systems.
-    let retained = unused_path(instance, data_parent(instance), DATA);
-    let data = &instance.data;
-    let replace = || {
-        fs::rename(new, &retained)?;
-        if renameat_with(CWD, &retained, CWD, data, RenameFlags::EXCHANGE).is_ok() {
-            return Ok(());
-        }
-        // Some file systems cannot exchange two directories.
-        fs::rename(&retained, new)?;
-        fs::rename(data, &retained)?;
-        fs::rename(new, data)
-    };
-    let to = retained.display();
-    replace().map_err(|error: io::Error| {
-        let data = data.display();
-        PostgresError::Transient(diagnostic!("could not rename {} to {}: {}", data, to, error))
-    })?;
-    tracing::info!("retained the old data directory as {to}");
-    Ok(())
+/// The name under which to retain the data directory. It is in the same parent directory, because a
+/// rename cannot cross file systems.
+pub(super) fn data_path(instance: &PostgresInstance) -> PathBuf {
+    unused_path(instance, parent_of(&instance.data), DATA)
 }
 
 /// Chooses where to save the given amount of WAL, and returns the directory's temporary and final
 /// paths. The WAL may use at most half of a disk's free space, to leave room for the Raft store and
 /// the rewind.
 pub(super) fn wal_paths(instance: &PostgresInstance, bytes: u64) -> io::Result<(PathBuf, PathBuf)> {
-    let places = [&instance.retained_directory(), data_parent(instance)];
+    let places = [&instance.retained_directory(), parent_of(&instance.data)];
     let partial = |place: &Path| place.join(name_of(instance, "wal") + "partial");
     places.iter().try_for_each(|place| remove_directory(&partial(place)))?;
     let place = places.into_iter().find(|place| bytes <= free_bytes(place) / 2);
     let no_room =
         || io::Error::other(format!("not enough disk space for {} MB of WAL", bytes >> 20));
     place.map(|place| (partial(place), unused_path(instance, place, WAL))).ok_or_else(no_room)
-}
-
-fn data_parent(instance: &PostgresInstance) -> &Path {
-    instance.data.parent().unwrap_or(Path::new("/"))
 }
 
 fn name_of(instance: &PostgresInstance, what: &str) -> String {
@@ -105,17 +79,16 @@ pub(crate) fn delete(instance: &PostgresInstance, older_than: Duration) -> io::R
 /// Deletes the data directory. It is renamed first, so that a crash cannot leave a half-deleted
 /// data directory in place.
 pub(super) fn delete_data(instance: &PostgresInstance) -> io::Result<()> {
-    let retained = unused_path(instance, data_parent(instance), DATA);
-    fs::rename(&instance.data, &retained)?;
-    sync_directory(data_parent(instance))?;
+    let retained = data_path(instance);
+    rename(&instance.data, &retained)?;
     delete_one(instance, &retained)
 }
 
 fn delete_one(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
-    for tablespace in tablespaces::used_by(directory).unwrap_or_default() {
+    for tablespace in tablespaces::used_by(directory)? {
         // If an earlier deletion was interrupted, a later base backup may have reused this
         // tablespace directory.
-        if !tablespaces::is_in_use(instance, &tablespace) {
+        if !tablespaces::is_in_use(instance, &tablespace)? {
             tablespaces::delete(&tablespace)?;
         }
     }
@@ -136,7 +109,7 @@ impl Retained {
         let mut sizes = BTreeMap::new();
         for directory in list(instance)? {
             let parts =
-                own_directory_of(instance, &directory).into_iter().chain([directory.clone()]);
+                own_directory_of(instance, &directory)?.into_iter().chain([directory.clone()]);
             let count = || parts.map(|part| size_of(&part)).sum();
             let size = known.get(&directory).copied().map_or_else(count, Ok)?;
             sizes.insert(directory, size);
@@ -148,7 +121,7 @@ impl Retained {
 
 pub(super) fn list(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    let parent = data_parent(instance);
+    let parent = parent_of(&instance.data);
     let places = [(parent, DATA), (parent, WAL), (&instance.retained_directory(), WAL)];
     for (directory, what) in places {
         let name = name_of(instance, what);

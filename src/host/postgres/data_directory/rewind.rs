@@ -4,15 +4,17 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::ToDiagnostic;
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{Observation, PostgresError, RewindReport, Upstream};
-use rustix::fs::syncfs;
 use tokio::process::Command;
 
+use crate::guard::kill_copy_tools;
 use crate::postgres::configuration::conninfo::conninfo;
 use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
+use crate::postgres::directory_state::DirectoryState;
 use crate::postgres::files::{
-    blocking, remove_directory, remove_file, replace_file, sync_directory, transient,
+    Batch, blocking, in_batch, remove_directory, remove_file, rename, replace_file, transient,
 };
 use crate::postgres::process::postmaster::is_running;
 use crate::postgres::process::session::{Session, connect_for_copy, session_options};
@@ -21,13 +23,11 @@ use crate::postgres::replication::upstream::UpstreamQueries;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal, wal_files};
 use crate::postgres::wal::waldump::WalReader;
-use crate::postgres::wal::{archive, completeness, parse_lsn};
+use crate::postgres::wal::{archive, parse_lsn};
 
 use super::attempts::Attempts;
 use super::copy_progress::CopyProgress;
-use super::{
-    QUERY_TIMEOUT, check_startable, kill_orphaned_tools, retained, unfinished_rewind, volumes,
-};
+use super::{QUERY_TIMEOUT, check_startable, retained, volumes};
 
 /// The minimum free space for a rewind, which has to copy all WAL written since the last common
 /// checkpoint.
@@ -43,23 +43,25 @@ pub(crate) async fn rewind(
     progress: &CopyProgress,
     attempts: &Attempts,
 ) -> Result<RewindReport, PostgresError> {
-    let ended = kill_orphaned_tools(vec![instance.home.clone()], || Ok(())).await;
-    ended.map_err(transient)?;
+    let home = instance.home.clone();
+    blocking(move || Ok(kill_copy_tools(&home))).await.map_err(transient)?;
     if is_running(&instance.data) {
         let why = "cannot rewind the data directory while PostgreSQL is running";
         return Err(PostgresError::Transient(why.into()));
     }
     queries.checkpoint(instance, source).await?;
-    let Some(history) = queries.info(instance, source).await?.history else {
+    let info = queries.info(instance, source).await?;
+    let Some(history) = info.history else {
         let why = diagnostic!("could not rewind from {} because it is in recovery", source.node);
         return Err(PostgresError::Transient(why));
     };
-    // The source is reachable, so any failure from here on is counted. After too many failures, we
-    // fall back to a base backup.
-    let count = |why| attempts.count_failed_rewind(why);
-    let control = ControlFile::read(instance).await.map_err(count)?;
+    let control = ControlFile::read(instance).await.map_err(rewind_failed)?;
+    if control.system_id != info.system_id {
+        let why = diagnostic!("could not rewind from {}, which has another database", source.node);
+        return Err(PostgresError::Permanent(why));
+    }
     let (fork, end) =
-        find_fork(instance, &control, &history, seen.flush_lsn).await.map_err(count)?;
+        find_fork(instance, &control, &history, seen.flush_lsn).await.map_err(rewind_failed)?;
     let signal = instance.data.join("standby.signal");
     let Some(fork) = fork else {
         // The histories have not diverged. Skip crash recovery, because the checkpoint that it
@@ -84,20 +86,24 @@ pub(crate) async fn rewind(
         recover(instance, &control).await?;
         run_pg_rewind(instance, source, database, progress).await
     };
-    let printed = rewound.await.map_err(count)?;
+    let printed = rewound.await.map_err(rewind_failed)?;
     attempts.forget();
     volumes::forget(&instance.data).map_err(transient)?;
-    completeness::set_inconsistent(&instance.data).map_err(transient)?;
     // Remove the archive slot, because its position may be past the point of divergence.
     let archive_slot = instance.data.join("pg_replslot").join(archive::SLOT);
     remove_directory(&archive_slot).map_err(transient)?;
     replace_file(&signal, b"").map_err(transient)?;
-    unfinished_rewind::remove(&instance.data).map_err(transient)?;
+    DirectoryState::NeedsWal.write(&instance.data).map_err(transient)?;
     let diverged_at = printed.lines().find_map(|line| {
         line.split_once("servers diverged at WAL location")?.1.split_whitespace().next()
     });
     let diverged_from = diverged_at.and_then(parse_lsn).unwrap_or(end);
     Ok(RewindReport { diverged_from, diverged_to: end.max(diverged_from) })
+}
+
+/// Marks an error that occurred although the source was reachable.
+fn rewind_failed(why: PostgresError) -> PostgresError {
+    if why.is_transient() { PostgresError::RewindFailed(why.to_diagnostic()) } else { why }
 }
 
 /// Checks for disk space in advance, because only a base backup can repair a half-finished rewind.
@@ -127,7 +133,7 @@ async fn recover(instance: &PostgresInstance, control: &ControlFile) -> Result<(
     if control.clean && control.checkpoint_timeline == control.timeline {
         return Ok(());
     }
-    unfinished_rewind::set_recovered(&instance.data).map_err(transient)?;
+    DirectoryState::AwaitsRewind.write(&instance.data).map_err(transient)?;
     // Single-user mode does not support standby mode.
     remove_file(&instance.data.join("standby.signal")).map_err(transient)?;
     let mut command = instance.server_command(&["--single"]);
@@ -151,8 +157,8 @@ async fn run_pg_rewind(
     let mut make_writable = Command::new("chmod");
     make_writable.args(["-R", "u+w"]).arg(&instance.data);
     drop(run(make_writable).await);
-    let was_recovered = unfinished_rewind::read(&instance.data).is_some();
-    unfinished_rewind::set_changing(&instance.data).map_err(transient)?;
+    let before = DirectoryState::read(&instance.data).map_err(transient)?;
+    DirectoryState::BeingRewound.write(&instance.data).map_err(transient)?;
     let mut command = instance.command("pg_rewind");
     // If the node is killed, pg_rewind keeps running. The restarted node uses this working
     // directory to find the orphaned process. We cannot use the data directory for this, because
@@ -163,11 +169,7 @@ async fn run_pg_rewind(
     let mut has_begun = false;
     let result = progress.run(command, |line| has_begun |= line.contains(BEGINS_TO_COPY)).await;
     if result.is_err() && !has_begun {
-        let unchanged = match was_recovered {
-            true => unfinished_rewind::set_recovered(&instance.data),
-            false => unfinished_rewind::remove(&instance.data),
-        };
-        unchanged.map_err(transient)?;
+        before.write(&instance.data).map_err(transient)?;
     }
     Ok(result?.stderr)
 }
@@ -258,13 +260,12 @@ fn save_wal(
     });
     let bytes = files.clone().count() as u64 * segment_bytes;
     let (partial, saved) = retained::wal_paths(instance, bytes)?;
-    let copied = copy_files(files, &partial);
+    let copied = in_batch(|batch| copy_files(batch, files, &partial));
     if copied.is_err() {
         remove_directory(&partial)?;
     }
     copied?;
-    fs::rename(&partial, &saved)?;
-    sync_directory(&saved.join(".."))?;
+    rename(&partial, &saved)?;
     Ok(saved)
 }
 
@@ -273,12 +274,16 @@ fn start_of_file(file: &Path, segment_bytes: u64) -> Option<Lsn> {
     archive::start_of(file.file_name()?.to_str()?, segment_bytes)
 }
 
-fn copy_files(files: impl Iterator<Item = PathBuf>, to: &Path) -> io::Result<()> {
-    fs::create_dir(to)?;
+fn copy_files(
+    batch: &mut Batch,
+    files: impl Iterator<Item = PathBuf>,
+    to: &Path,
+) -> io::Result<()> {
+    batch.make_directory(to)?;
     for file in files {
-        fs::copy(&file, to.join(file.file_name().unwrap_or_default()))?;
+        batch.write_file(&to.join(file.file_name().unwrap_or_default()), fs::File::open(&file)?)?;
     }
-    Ok(syncfs(fs::File::open(to)?)?)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 //! `pg_basebackup` requires that location to be empty. If the old data directory is still using it,
 //! the tablespace is mapped to a subdirectory. For example, `/mnt/fast` becomes `/mnt/fast/copy-1`.
 
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -12,12 +11,13 @@ use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
+use crate::postgres::directory_state::StagedWork;
 use crate::postgres::files::{
-    is_empty, remove_directory, remove_file, replace_file, sync_directory, transient,
+    entries, is_empty, make_directory, remove_directory, remove_empty_directory,
 };
 use crate::postgres::process::session::{Session, SessionError};
 
-use super::{QUERY_TIMEOUT, SIZE_TIMEOUT};
+use super::{QUERY_TIMEOUT, SIZE_TIMEOUT, staging, volumes};
 
 /// The prefix of the numbered subdirectory that is used when the usual location is occupied.
 const COPY: &str = "copy-";
@@ -42,11 +42,6 @@ pub(super) struct Shortage {
     pub(super) directory: PathBuf,
     pub(super) needed: u64,
     pub(super) free: u64,
-}
-
-/// The file that lists the tablespace directories of an unfinished base backup.
-fn unfinished_file(instance: &PostgresInstance) -> PathBuf {
-    instance.home.join("unfinished_tablespaces")
 }
 
 /// Lists the source's tablespaces. This can be slow, because the server stats every file.
@@ -85,48 +80,19 @@ pub(super) fn plan(source: Vec<SourceTablespace>) -> io::Result<Vec<CopiedTables
     outside.map(|from| Ok(CopiedTablespace { to: free_directory(&from)?, from })).collect()
 }
 
-/// Deletes the tablespace files that an interrupted base backup left behind.
-pub(super) fn remove_leftovers(instance: &PostgresInstance) -> io::Result<()> {
-    // Never delete a directory that is in use. After a power failure, the list of unfinished
-    // tablespaces may reappear even though the base backup completed.
-    let in_use = used_by(&instance.data).unwrap_or_default();
-    for directory in unfinished(instance).iter().filter(|directory| !in_use.contains(directory)) {
-        delete(directory)?;
-    }
-    remove_file(&unfinished_file(instance))
+/// Whether the data directory or the staging directory uses this location.
+pub(super) fn is_in_use(instance: &PostgresInstance, location: &Path) -> io::Result<bool> {
+    // Look at the staging directory first, because it may become the data directory at any time.
+    let work = StagedWork::read(&instance.data)?.unwrap_or_default();
+    let mut in_use = staging::tablespaces_of(&instance.data, &work)?;
+    in_use.extend(used_by(&instance.data)?);
+    Ok(in_use.iter().any(|used| used == location))
 }
 
-/// The directories that an unfinished base backup may have written to.
-fn unfinished(instance: &PostgresInstance) -> Vec<PathBuf> {
-    let text = fs::read_to_string(unfinished_file(instance)).unwrap_or_default();
-    text.lines().map(PathBuf::from).collect()
-}
-
-/// Whether the data directory or a copy in progress uses this directory.
-pub(super) fn is_in_use(instance: &PostgresInstance, directory: &Path) -> bool {
-    // Read the list of unfinished tablespaces first. A base backup removes that list only after
-    // installing the new data directory, so by reading in this order we cannot miss a tablespace.
-    let mut in_use = unfinished(instance);
-    in_use.extend(used_by(&instance.data).unwrap_or_default());
-    in_use.iter().any(|used| used == directory)
-}
-
-/// Marks the base backup as complete, so that its tablespaces are not cleaned up as leftovers.
-pub(super) fn keep(instance: &PostgresInstance) -> io::Result<()> {
-    remove_file(&unfinished_file(instance))?;
-    sync_directory(&instance.home)
-}
-
-/// Creates the planned directories. They are recorded first, so that they can be cleaned up if the
-/// base backup is interrupted.
-pub(super) fn create(
-    instance: &PostgresInstance,
-    planned: &[CopiedTablespace],
-) -> Result<(), PostgresError> {
-    let list: String = planned.iter().map(|it| format!("{}\n", it.to.display())).collect();
-    replace_file(&unfinished_file(instance), list.as_bytes()).map_err(transient)?;
+/// Creates the planned directories.
+pub(super) fn create(planned: &[CopiedTablespace]) -> Result<(), PostgresError> {
     for CopiedTablespace { to, .. } in planned {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(to).map_err(|why| {
+        make_directory(to).map_err(|why| {
             PostgresError::Transient(diagnostic!(
                 "could not create tablespace directory {}: {}; create it manually and set its \
                  owner to the operating system user that runs PostgreSQL",
@@ -177,20 +143,59 @@ pub(crate) fn contents(tablespace: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Deletes a tablespace's files. The directory itself is removed unless it is a mount point or
-/// contains other files.
-pub(super) fn delete(directory: &Path) -> io::Result<()> {
-    for path in contents(directory)? {
-        remove_directory(&path)?;
+/// Deletes a tablespace's files.
+pub(super) fn delete(location: &Path) -> io::Result<()> {
+    for directory in contents(location)? {
+        remove_directory(&directory)?;
     }
-    super::volumes::forget(directory)?;
-    // This fails harmlessly if the directory is still in use.
-    let _ = fs::remove_dir(directory);
-    Ok(())
+    remove_if_unused(location)
 }
 
-/// The targets of the symbolic links in `pg_tblspc`.
+/// Removes a location that no longer holds a tablespace. One that the operator has provided is only
+/// emptied, because we may lack the permission to create it again.
+pub(super) fn remove_if_unused(location: &Path) -> io::Result<()> {
+    if !location.try_exists()? || !contents(location)?.is_empty() {
+        return Ok(());
+    }
+    volumes::forget(location)?;
+    let is_copy = location.file_name().is_some_and(|it| it.to_string_lossy().starts_with(COPY));
+    if is_copy && is_empty(location)? { remove_empty_directory(location) } else { Ok(()) }
+}
+
+/// The targets of the symbolic links in `pg_tblspc`. There are none if it does not exist, but any
+/// other error means that we do not know.
 pub(crate) fn used_by(data: &Path) -> io::Result<Vec<PathBuf>> {
-    let links = fs::read_dir(data.join("pg_tblspc"))?;
-    links.map(|link| fs::read_link(link?.path())).collect()
+    let directory = data.join("pg_tblspc");
+    let cannot_read =
+        |why: io::Error| io::Error::other(format!("could not read {}: {why}", directory.display()));
+    let links = match entries(&directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        links => links.map_err(cannot_read)?,
+    };
+    let mut locations = Vec::new();
+    for link in links {
+        if link.symlink_metadata().map_err(cannot_read)?.is_symlink() {
+            locations.push(fs::read_link(link).map_err(cannot_read)?);
+        }
+    }
+    Ok(locations)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_that_cannot_be_read_are_not_taken_for_no_links() {
+        let data = tempfile::tempdir().unwrap();
+        let links = data.path().join("pg_tblspc");
+        assert!(used_by(data.path()).unwrap().is_empty());
+        fs::write(&links, "").unwrap();
+        assert!(used_by(data.path()).is_err());
+
+        fs::remove_file(&links).unwrap();
+        fs::create_dir_all(links.join("in place")).unwrap();
+        std::os::unix::fs::symlink("/mnt/fast", links.join("16384")).unwrap();
+        assert_eq!(used_by(data.path()).unwrap(), [Path::new("/mnt/fast")]);
+    }
 }

@@ -10,7 +10,6 @@
 //! that volume has been rolled back. If it is more than one ahead, the data directory has been
 //! rolled back.
 
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::{fs, io};
 
@@ -20,7 +19,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::mounts::{Disks, is_mount_point};
-use crate::postgres::files::{remove_file, replace_file};
+use crate::postgres::files::{overwrite_file, remove_file};
 
 /// The counter file. The copy in the data directory also lists the other volumes that have a
 /// counter.
@@ -112,15 +111,9 @@ fn read(directory: &Path) -> Result<String, PostgresError> {
     }
 }
 
-/// Overwrites the file in place if possible, which needs only one fsync and works on a full disk.
 fn write(directory: &Path, text: &str) -> Result<(), PostgresError> {
     let path = directory.join(FILE);
-    let written = match fs::OpenOptions::new().write(true).open(&path) {
-        Ok(file) if file.metadata().is_ok_and(|it| it.len() == text.len() as u64) => {
-            file.write_all_at(text.as_bytes(), 0).and_then(|()| file.sync_data())
-        }
-        Ok(_) | Err(_) => replace_file(&path, text.as_bytes()),
-    };
+    let written = overwrite_file(&path, text.as_bytes());
     written.map_err(|why| PostgresError::Transient(diagnostic!("{}: {}", path.display(), why)))
 }
 

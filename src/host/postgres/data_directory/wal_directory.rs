@@ -3,6 +3,7 @@
 //! Each data directory has its own directory on the WAL disk. An old data directory can therefore
 //! keep its WAL both during and after its replacement (I7).
 
+use std::io::ErrorKind::{InvalidInput, NotFound};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -15,7 +16,11 @@ use crate::postgres::files::remove_directory;
 /// The `--waldir` option that makes `initdb` or `pg_basebackup` create a WAL directory in `parent`.
 #[must_use]
 pub fn new_wal_option(parent: &Path) -> String {
-    format!("--waldir={}", new_wal_directory(parent).display())
+    wal_option(&new_wal_directory(parent))
+}
+
+pub(super) fn wal_option(directory: &Path) -> String {
+    format!("--waldir={}", directory.display())
 }
 
 /// Picks a random name for a new WAL directory. If the WAL disk has been replaced, an old data
@@ -44,15 +49,33 @@ pub fn check_no_old_wal(parent: &Path) -> anyhow::Result<()> {
 /// Finds the directory under `postgres.wal_dir` that holds the WAL for `data`. Returns `None` if
 /// the current data directory uses the same WAL directory. This happens when a data directory has
 /// been copied with `cp`.
-pub(crate) fn own_directory_of(instance: &PostgresInstance, data: &Path) -> Option<PathBuf> {
-    let target = |data: &Path| fs::read_link(data.join("pg_wal")).ok();
-    let directory = target(data).filter(|it| it.parent() == instance.wal_parent.as_deref())?;
-    (target(&instance.data).as_ref() != Some(&directory)).then_some(directory)
+pub(crate) fn own_directory_of(
+    instance: &PostgresInstance,
+    data: &Path,
+) -> io::Result<Option<PathBuf>> {
+    match linked_directory(data)? {
+        Some(wal) if wal.parent() == instance.wal_parent.as_deref() => {
+            Ok((!is_used_by(&instance.data, &wal)?).then_some(wal))
+        }
+        Some(_) | None => Ok(None),
+    }
+}
+
+pub(super) fn is_used_by(data: &Path, wal: &Path) -> io::Result<bool> {
+    Ok(linked_directory(data)?.is_some_and(|linked| linked == wal))
+}
+
+/// The target of `pg_wal`, or `None` if that is missing or not a link.
+fn linked_directory(data: &Path) -> io::Result<Option<PathBuf>> {
+    match fs::read_link(data.join("pg_wal")) {
+        Err(error) if matches!(error.kind(), NotFound | InvalidInput) => Ok(None),
+        target => target.map(Some),
+    }
 }
 
 /// Deletes an unused data directory together with its WAL.
 pub(crate) fn remove_with_wal(instance: &PostgresInstance, data: &Path) -> io::Result<()> {
-    if let Some(directory) = own_directory_of(instance, data) {
+    if let Some(directory) = own_directory_of(instance, data)? {
         remove_directory(&directory)?;
     }
     remove_directory(data)

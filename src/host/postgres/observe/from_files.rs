@@ -8,9 +8,9 @@ use pg_replica_protocol::postgres::{
 use crate::postgres::configuration::hba::accepts_clients;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::settings::ServerSettings;
-use crate::postgres::data_directory::{unfinished_rewind, volumes};
-use crate::postgres::files::unreadable;
-use crate::postgres::wal::completeness::{self, Missing};
+use crate::postgres::data_directory::volumes;
+use crate::postgres::directory_state::DirectoryState;
+use crate::postgres::files::{transient, unreadable};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
@@ -24,13 +24,14 @@ pub(super) async fn from_files(
     instance: &PostgresInstance,
     process: Process,
 ) -> Result<Observation, PostgresError> {
+    let state = DirectoryState::read(&instance.data).map_err(transient)?;
     if !matches!(process, Process::Down { .. }) {
-        return read_files(instance, process).await;
+        return read_files(instance, process, &state).await;
     }
-    let unusable = unfinished_rewind::read(&instance.data);
+    let unusable = state.unusable(&instance.data);
     let seen = match &unusable {
         Some(Unusable::Damaged(why)) => Err(PostgresError::Permanent(why.clone())),
-        Some(_) | None => read_files(instance, process).await,
+        Some(_) | None => read_files(instance, process, &state).await,
     };
     match seen {
         Ok(seen) if unusable.is_some() => {
@@ -47,6 +48,7 @@ pub(super) async fn from_files(
 async fn read_files(
     instance: &PostgresInstance,
     process: Process,
+    state: &DirectoryState,
 ) -> Result<Observation, PostgresError> {
     let control = ControlFile::read(instance).await?;
     let is_down = matches!(process, Process::Down { .. });
@@ -70,7 +72,6 @@ async fn read_files(
         // The end of WAL is unknown until recovery has run.
         None
     };
-    let missing = completeness::missing(&instance.data);
     Ok(Observation {
         system_id: Some(control.system_id),
         created_by: epochs.created_by,
@@ -78,8 +79,8 @@ async fn read_files(
         ever_started: epochs.started,
         process: if is_down { Process::Down { clean: control.clean } } else { process },
         role: if is_standby { ServerRole::Standby } else { ServerRole::Primary },
-        complete: missing == Missing::Nothing,
-        restored: missing == Missing::RecentCommits,
+        complete: state.is_complete(),
+        restored: state.may_lack_commits(),
         history: without_unreached_timelines(epochs.origins(&history), flush_lsn),
         flush_lsn,
         replay_lsn: flush_lsn,

@@ -16,13 +16,13 @@ use crate::postgres::configuration::conninfo::{address_in, is_forwarded, value_o
 use crate::postgres::configuration::hba::accepts_clients;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::parse_application_name;
+use crate::postgres::directory_state::DirectoryState;
 use crate::postgres::process::progress::is_suspended;
 use crate::postgres::process::server_state::{
     ObservedRole, ObservedStandby, ServerState, Walsender,
 };
 use crate::postgres::replication::sync_standbys::SettledSync;
 use crate::postgres::replication::upstream::FollowedUpstream;
-use crate::postgres::wal::completeness::{self, Missing};
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 
@@ -76,7 +76,7 @@ pub(super) fn interpret(
     let origins = epochs.origins(&history);
     // A server that accepts connections has reached consistency.
     let end_at_primary = standby.and_then(|standby| standby.stream()?.upstream_lsn);
-    let missing = completeness::note_consistent(&instance.data, flush_lsn, end_at_primary)?;
+    let directory = DirectoryState::note_consistent(&instance.data, flush_lsn, end_at_primary)?;
     Ok(Observation {
         system_id: Some(state.system_id),
         created_by: epochs.created_by,
@@ -85,7 +85,7 @@ pub(super) fn interpret(
         process: Process::Up,
         role,
         complete: true,
-        restored: missing == Missing::RecentCommits,
+        restored: directory.may_lack_commits(),
         history: without_unreached_timelines(origins, flush_lsn),
         flush_lsn,
         replay_lsn: standby.map_or(flush_lsn, |standby| standby.replay_lsn),

@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::postgres::{Observation, PostgresError, Process, ServerRole};
+use pg_replica_protocol::postgres::{Observation, PostgresError, Process, ServerRole, Unusable};
 
 use crate::guard::KnownServer;
 
 use super::configuration::instance::PostgresInstance;
-use super::data_directory::is_unneeded;
+use super::directory_state::DirectoryState;
 use super::files::{transient, unreadable};
 use super::process::kill::{KillReason, KillTarget, kill};
 use super::process::observer::ObserverClient;
@@ -68,6 +68,12 @@ impl ServerObserver {
         client: &ObserverClient,
         upstream: &FollowedUpstream,
     ) -> Result<Observation, PostgresError> {
+        // The temporary servers that `pg_upgrade` starts do not accept clients, and they must not
+        // be mistaken for a primary.
+        if let Ok(DirectoryState::Converting { system_id }) = DirectoryState::read(&instance.data) {
+            let seen = Observation::of_damaged_directory(system_id, "".into());
+            return Ok(Observation { unusable: Some(Unusable::InUpgrade), ..seen });
+        }
         let known = {
             let mut known = self.known.lock();
             if known.as_ref().is_none_or(|server| server.has_ended()) {
@@ -90,7 +96,8 @@ impl ServerObserver {
         client: &ObserverClient,
         upstream: &FollowedUpstream,
     ) -> Result<Observation, PostgresError> {
-        if !has_database(instance)? {
+        let state = state_of(instance)?;
+        if matches!(state, DirectoryState::Empty | DirectoryState::Replaceable { .. }) {
             return Ok(Observation::of_empty_directory());
         }
         let Some(server) = postmaster(&instance.data) else {
@@ -165,10 +172,8 @@ fn with_pending_promotion(
     Ok(seen)
 }
 
-/// Whether the data directory contains a database that the cluster needs. If the directory is
-/// unreadable or a server is still running in it, we never report it as empty.
-fn has_database(instance: &PostgresInstance) -> Result<bool, PostgresError> {
-    let version = instance.data.join("PG_VERSION");
+/// If the directory is unreadable or a server is still running in it, we never report it as empty.
+fn state_of(instance: &PostgresInstance) -> Result<DirectoryState, PostgresError> {
     let unknown = |why: &dyn Display| {
         let data = instance.data.display();
         PostgresError::Transient(diagnostic!(
@@ -177,12 +182,12 @@ fn has_database(instance: &PostgresInstance) -> Result<bool, PostgresError> {
             Diagnostic::public(why)
         ))
     };
-    let exists = version.try_exists().map_err(|error| unknown(&error))?;
-    if !exists && may_serve_clients(&instance.data) {
-        return Err(unknown(&"PG_VERSION is missing, but PostgreSQL is running there"));
-    }
-    if !exists {
+    let state = DirectoryState::read(&instance.data).map_err(|error| unknown(&error))?;
+    if state == DirectoryState::Empty {
+        if may_serve_clients(&instance.data) {
+            return Err(unknown(&"PG_VERSION is missing, but PostgreSQL is running there"));
+        }
         instance.disks.check().map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
     }
-    Ok(exists && !is_unneeded(&instance.data).map_err(|error| unknown(&error))?)
+    Ok(state)
 }

@@ -17,7 +17,6 @@ mod copy_user_slots;
 mod disk_space;
 mod follow;
 mod maintenance;
-mod managed_server;
 mod member_hosts;
 mod member_slots;
 mod operation_lock;
@@ -59,11 +58,12 @@ use super::configuration::instance::PostgresInstance;
 use super::configuration::parameters::{self, ClusterParameters};
 use super::data_directory::adopted_unlogged::UnloggedStep;
 use super::files::{blocking, briefly_blocking, transient};
+use super::managed_server::ManagedServer;
 use super::observe::ServerObserver;
 use super::process::kill::{KillReason, kill_server};
 use super::process::postmaster::postmaster;
 use super::process::{progress, server, server_log};
-use super::upgrade::{self, Upgrader};
+use super::upgrade::Upgrader;
 
 pub use access_rules::ServerAccess;
 use adopted_unlogged::run_unlogged_step;
@@ -73,7 +73,6 @@ use checkpoint::ShutdownCheckpoint;
 use copy::DirectoryBuilder;
 use copy_user_slots::UserSlotCopier;
 use maintenance::MaintenanceFailures;
-pub(super) use managed_server::ManagedServer;
 use member_slots::MemberSlots;
 use operation_lock::OperationLock;
 use promotion_time::PromotionTime;
@@ -227,7 +226,7 @@ impl OsPostgres {
         self.0.server.instance()
     }
 
-    pub(super) fn server(&self) -> &Arc<ManagedServer> {
+    fn server(&self) -> &Arc<ManagedServer> {
         &self.0.server
     }
 
@@ -256,17 +255,10 @@ impl OsPostgres {
         kill_server(&self.instance().data, reason).await;
     }
 
-    pub(super) async fn observation(&self) -> Result<Observation, PostgresError> {
+    async fn observation(&self) -> Result<Observation, PostgresError> {
         let upstream = self.0.upstream.followed();
-        let seen = match upgrade::while_converting(self.instance()) {
-            Some(seen) => seen,
-            None => {
-                self.0
-                    .observer
-                    .observe(self.instance(), self.server().observer(), &upstream)
-                    .await?
-            }
-        };
+        let observer = self.server().observer();
+        let seen = self.0.observer.observe(self.instance(), observer, &upstream).await?;
         let second_directory = self.0.upgrader.second_directory().map_err(transient)?;
         let seen = Observation { second_directory, ..seen };
         let ClusterParameters { values, pending_restart, .. } = self.0.parameters.current();
@@ -403,7 +395,7 @@ impl Postgres for OsPostgres {
     }
 
     async fn upgrade(&self, work: &UpgradeWork, epoch: Epoch) -> Result<(), PostgresError> {
-        self.run(Box::pin(self.0.upgrader.run(self, work, epoch))).await
+        self.run(Box::pin(self.0.upgrader.run(work, epoch, self.observation()))).await
     }
 
     async fn accept_clients(&self) -> Result<(), PostgresError> {

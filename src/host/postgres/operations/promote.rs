@@ -17,7 +17,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::data_directory::adopted_unlogged::{self, UnloggedStep};
-use crate::postgres::files::{blocking, replace_file_unsynced, transient};
+use crate::postgres::files::{blocking, transient, volatile};
 use crate::postgres::process::postmaster::{PostmasterStatus, postmaster};
 use crate::postgres::process::session::{SessionError, connect};
 use crate::postgres::process::{POLL_INTERVAL, pending_promotion, stuck_startup};
@@ -202,7 +202,7 @@ fn signal_promotion(instance: &PostgresInstance, epoch: Epoch) -> Result<(), Pos
         return Err(PostgresError::Transient("PostgreSQL is not running".into()));
     };
     pending_promotion::store(instance, epoch).map_err(transient)?;
-    replace_file_unsynced(&instance.data.join("promote"), b"").map_err(transient)?;
+    volatile::replace_file(&instance.data.join("promote"), b"").map_err(transient)?;
     kill_process(server.pid, Signal::USR1).map_err(|error| transient(error.into()))
 }
 

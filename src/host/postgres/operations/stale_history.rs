@@ -31,7 +31,7 @@ use pg_replica_protocol::ids::{Lsn, Timeline};
 use pg_replica_protocol::postgres::{Observation, PostgresError, Process, ServerRole, StartMode};
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{remove_file, sync_directory, transient};
+use crate::postgres::files::{in_batch, transient};
 use crate::postgres::process::kill::{KillReason, kill_server};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_history::{
@@ -103,8 +103,7 @@ fn remove_newer_than(data: &Path, current: Timeline) -> io::Result<()> {
         .map(|(_, file)| file)
         .chain(histories.map(|timeline| history_file(data, timeline)))
         .collect();
-    newer.iter().try_for_each(|file| remove_file(file))?;
-    if newer.is_empty() { Ok(()) } else { sync_directory(&data.join("pg_wal")) }
+    in_batch(|batch| newer.iter().try_for_each(|file| batch.remove_file(file)))
 }
 
 /// I3: fails if this standby has WAL that is not in the upstream's history. PostgreSQL would start

@@ -10,6 +10,7 @@ use crate::postgres::configuration::settings::ServerSettings;
 use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 use crate::postgres::configuration::{parameters, user_files};
 use crate::postgres::data_directory::{check_startable, note_started};
+use crate::postgres::directory_state;
 use crate::postgres::files::{remove_file, replace_file, transient};
 use crate::postgres::process::kill::{KillReason, kill_server};
 use crate::postgres::process::server::ServerStartError;
@@ -71,6 +72,7 @@ impl OsPostgres {
         let instance = self.instance();
         self.0.parameters.set_pending_restart(Vec::new());
         self.0.sync_standbys.forget_request();
+        directory_state::settle(&instance.data).map_err(transient)?;
         check_startable(instance)?;
         self.0.volumes.advance(CountAt::Start).await?;
         self.server().use_good_files().await?;

@@ -6,6 +6,7 @@
 //! the server starts, so other users on the host cannot create it in advance. The node and the
 //! server both hold a shared lock on the file. Lease files that are no longer locked are removed
 //! when a server starts.
+#![allow(clippy::disallowed_methods, reason = "the lease file is in memory")]
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};

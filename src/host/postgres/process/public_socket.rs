@@ -3,16 +3,15 @@
 //! The node uses a separate socket in a private directory, so a problem with the public socket must
 //! not prevent the server from starting.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 use rustix::process::{Pid, test_kill_process};
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::remove_file;
+use crate::postgres::files::volatile;
 
 /// Returns the value for `unix_socket_directories`. It always lists the node's private directory,
 /// and also lists the public directory if that is usable.
@@ -36,11 +35,7 @@ pub(super) fn socket_directories(instance: &PostgresInstance) -> String {
 /// Creates the directory, and removes any lock file left by a killed server. Fails if the server
 /// would be unable to create its socket there.
 fn prepare(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
-    match DirBuilder::new().mode(0o755).create(directory) {
-        Ok(()) => {}
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(error),
-    }
+    volatile::make_directory(directory, 0o755)?;
     if access(directory, Access::WRITE_OK | Access::EXEC_OK).is_err() {
         return Err(io::Error::other("the directory is not writable by the PostgreSQL user"));
     }
@@ -62,5 +57,5 @@ fn prepare(instance: &PostgresInstance, directory: &Path) -> io::Result<()> {
             format!("another server (data directory {data}) is using the socket for port {port}");
         return Err(io::Error::other(why));
     }
-    remove_file(&lock)
+    volatile::remove_file(&lock)
 }

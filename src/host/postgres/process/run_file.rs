@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{remove_file, replace_file_unsynced};
+use crate::postgres::files::volatile;
 
 /// A run file, identified by its name.
 pub(crate) struct RunFile(pub(crate) &'static str);
@@ -26,7 +26,7 @@ impl RunFile {
         run_id: &str,
         text: &str,
     ) -> io::Result<()> {
-        replace_file_unsynced(&self.path(instance), format!("{run_id}\n{text}\n").as_bytes())
+        volatile::replace_file(&self.path(instance), format!("{run_id}\n{text}\n").as_bytes())
     }
 
     /// Returns the text stored for the given run, if any.
@@ -45,6 +45,6 @@ impl RunFile {
     }
 
     pub(crate) fn remove(&self, instance: &PostgresInstance) -> io::Result<()> {
-        remove_file(&self.path(instance))
+        volatile::remove_file(&self.path(instance))
     }
 }

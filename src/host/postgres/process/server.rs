@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep};
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
 use crate::postgres::configuration::settings;
-use crate::postgres::files::{remove_file, transient};
+use crate::postgres::directory_state::DirectoryState;
+use crate::postgres::files::{transient, volatile};
 use crate::postgres::programs::{classify, error_lines};
-use crate::postgres::wal::completeness::{Missing, missing, set_inconsistent};
 use crate::priority::make_program_usual;
 
 use super::kill::{KillReason, KillTarget, kill, kill_server};
@@ -96,8 +96,8 @@ pub(crate) fn remove_stale_locks(instance: &PostgresInstance) -> std::io::Result
     }
     let mut socket_lock = instance.socket_file().into_os_string();
     socket_lock.push(".lock");
-    remove_file(&instance.data.join("postmaster.pid"))?;
-    remove_file(Path::new(&socket_lock))
+    volatile::remove_file(&instance.data.join("postmaster.pid"))?;
+    volatile::remove_file(Path::new(&socket_lock))
 }
 
 /// Kills the server if startup is canceled.
@@ -146,10 +146,10 @@ async fn wait_until_ready(
                 break;
             }
         } else if count_messages(&log, OUT_OF_WAL) >= 2
-            && missing(&instance.data) == Missing::Nothing
+            && DirectoryState::read(&instance.data).is_ok_and(|state| state.is_complete())
         {
             kill_server(&instance.data, KillReason::WalMissing).await;
-            set_inconsistent(&instance.data).map_err(transient)?;
+            DirectoryState::NeedsWal.write(&instance.data).map_err(transient)?;
             let why = "WAL needed to reach a consistent state is missing from the disk, and will \
                        be streamed from the primary on the next startup";
             return Err(PostgresError::Transient(why.into()).into());

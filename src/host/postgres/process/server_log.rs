@@ -5,7 +5,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{replace_file_unsynced, sibling};
+use crate::postgres::files::{sibling, volatile};
 
 /// The maximum log size, well above the 64 MB threshold in the packaged `logrotate` configuration.
 const LOG_BYTES_MAX: u64 = 1 << 30;
@@ -27,9 +27,9 @@ pub(crate) fn cap(instance: &PostgresInstance, log: &Path) -> io::Result<bool> {
     let kept_bytes = limit / 32;
     let (end, first_line) = read_at(log, length - kept_bytes, kept_bytes)?;
     // The log is open in append mode, so the server continues at the new end of the file.
-    fs::OpenOptions::new().write(true).open(log)?.set_len(0)?;
+    volatile::truncate(log)?;
     let older = sibling(&instance.server_log(), "1");
-    replace_file_unsynced(&older, end.get(first_line..).unwrap_or_default()).map(|()| true)
+    volatile::replace_file(&older, end.get(first_line..).unwrap_or_default()).map(|()| true)
 }
 
 /// Whether the log disk has several gigabytes free. Even a flood of messages cannot fill that much
@@ -71,9 +71,9 @@ fn discard_oldest(directory: &Path, limit: u64, in_use: impl Fn() -> String) -> 
             break;
         }
         if in_use().lines().any(|line| line.ends_with(&*file.to_string_lossy())) {
-            fs::OpenOptions::new().write(true).open(&file)?.set_len(0)?;
+            volatile::truncate(&file)?;
         } else {
-            fs::remove_file(&file)?;
+            volatile::remove_file(&file)?;
         }
         total -= length;
     }
@@ -81,7 +81,7 @@ fn discard_oldest(directory: &Path, limit: u64, in_use: impl Fn() -> String) -> 
 }
 
 pub(crate) fn open(instance: &PostgresInstance) -> io::Result<fs::File> {
-    fs::OpenOptions::new().create(true).append(true).open(instance.server_log())
+    volatile::open_log(&instance.server_log())
 }
 
 /// The length of the log in bytes; 0 if the file does not exist.

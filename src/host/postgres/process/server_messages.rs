@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::volatile;
 
 use super::server_log;
 
@@ -30,7 +31,7 @@ pub(crate) fn length(instance: &PostgresInstance) -> u64 {
 pub(crate) fn cap(instance: &PostgresInstance) -> io::Result<()> {
     let file = path(instance);
     if fs::metadata(&file)?.len() > FILE_BYTES_MAX {
-        fs::OpenOptions::new().write(true).open(file)?.set_len(0)?;
+        volatile::truncate(&file)?;
     }
     Ok(())
 }

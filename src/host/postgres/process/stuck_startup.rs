@@ -16,11 +16,12 @@ use pg_replica_protocol::postgres::{Observation, PostgresError, Process};
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::settings::ServerSettings;
+use crate::postgres::directory_state::DirectoryState;
 use crate::postgres::files::transient;
 use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::parse_lsn;
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 use crate::postgres::wal::waldump::WalReader;
-use crate::postgres::wal::{completeness, parse_lsn};
 
 use super::postmaster::{Postmaster, PostmasterStatus, postmaster};
 use super::run_file::RunFile;
@@ -36,7 +37,7 @@ pub(crate) async fn store(instance: &PostgresInstance) -> Result<(), ServerStart
     };
     let end = end_of_wal(instance).await?;
     // The server has reached consistency, so it has all the WAL that it needs.
-    completeness::note_consistent(&instance.data, Some(end), None).map_err(transient)?;
+    DirectoryState::note_consistent(&instance.data, Some(end), None).map_err(transient)?;
     FILE.write(instance, &server.run_id, &end.to_string()).map_err(transient)?;
     Ok(())
 }

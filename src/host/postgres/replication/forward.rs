@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::REPLICATION_ROLE;
-use crate::postgres::files::remove_file;
+use crate::postgres::files::volatile;
 use crate::postgres::process::POLL_INTERVAL;
 
 /// PostgreSQL's own limit on the length of a startup message.
@@ -41,7 +41,7 @@ pub fn forward_replication(
     network: &OsNetwork,
     board: &Arc<StatusBoard>,
 ) -> io::Result<()> {
-    remove_file(&instance.forwarding_socket())?;
+    volatile::remove_file(&instance.forwarding_socket())?;
     let listener = UnixListener::bind(instance.forwarding_socket())?;
     drop(tokio::spawn(accept_local(listener, network.clone(), board.clone())));
     let server = instance.socket_file();

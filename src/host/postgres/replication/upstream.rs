@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::future::try_join4;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
+use pg_replica_protocol::ids::{Lsn, NodeId, SystemId, Timeline};
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, PostgresError, Upstream};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -59,6 +59,7 @@ impl FollowedUpstream {
 
 /// The results of the upstream queries.
 pub(crate) struct UpstreamInfo {
+    pub(crate) system_id: SystemId,
     /// The upstream's timeline history; `None` while it is in recovery.
     pub(crate) history: Option<TimelineHistory>,
     /// The end of the upstream's WAL. This is used only while the upstream is in recovery.
@@ -206,6 +207,7 @@ async fn query(
         Some(query_history(&client, &upstream, timeline).await?)
     };
     Ok(UpstreamInfo {
+        system_id: SystemId(system.number(0).unwrap_or_default()),
         history,
         wal_end: system.text(2).and_then(parse_lsn),
         is_async: sync.text(0) == Some(""),

@@ -15,9 +15,8 @@
 //! synchronized.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -25,7 +24,7 @@ use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{remove_directory, replace_file, sync_directory, transient};
+use crate::postgres::files::{make_directory, remove_directory, rename, replace_file, transient};
 use crate::postgres::process::session::{
     LOCAL_TIMEOUT, REMOTE_TIMEOUT, Row, Session, SessionError, connect_to_database, literal,
 };
@@ -237,12 +236,11 @@ fn write_state(instance: &PostgresInstance, name: &str, state: &[u8]) -> io::Res
     // PostgreSQL removes slot directories with this suffix at startup.
     let new = slots.join(format!("{name}.tmp"));
     remove_directory(&new)?;
-    DirBuilder::new().mode(0o700).create(&new)?;
+    make_directory(&new)?;
     replace_file(&new.join(STATE), state)?;
     let directory = slots.join(name);
     remove_directory(&directory)?;
-    fs::rename(&new, &directory)?;
-    sync_directory(&slots)
+    rename(&new, &directory)
 }
 
 /// Removes the copies of logical slots if `wal_level` is too low. The standby would otherwise

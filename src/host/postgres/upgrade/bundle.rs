@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
@@ -19,15 +19,18 @@ use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use serde::{Deserialize, Serialize};
 
 use crate::postgres::configuration::installation::major_version_of;
-use crate::postgres::configuration::instance::{PostgresInstance, make_directory};
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::data_directory::wal_directory::new_wal_directory;
-use crate::postgres::files::{damaged, remove_file, run_blocking, transient};
+use crate::postgres::files::{
+    Batch, append_to_file, damaged, entries, in_batch, make_directory, remove_file, replace_file,
+    transient,
+};
 use crate::postgres::process::session::{Session, connect_for_copy};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs;
 
 use super::relation_files::{RelationFiles, is_catalog, relation_of};
-use super::{directory_of_version, entries, name_of, require};
+use super::{directory_of_version, name_of, require};
 
 /// The bundle consists of these two files in the data directory. Backups and rewinds skip names
 /// that start with `pgsql_tmp`.
@@ -107,7 +110,6 @@ pub(super) fn pack(
     files_before: &RelationFiles,
     after: SystemId,
 ) -> io::Result<Packed> {
-    let inode = |of: &fs::Metadata| (of.dev(), of.ino());
     let new_files = walk(new)?;
     let new_inodes: BTreeSet<_> = new_files.iter().map(|(_, metadata)| inode(metadata)).collect();
     let mut linked = walk(old)?;
@@ -122,7 +124,23 @@ pub(super) fn pack(
     linked.retain(|(path, _)| !changed.contains(&relation_of(path)));
 
     let old_paths: BTreeMap<_, _> = linked.into_iter().map(|it| (inode(&it.1), it.0)).collect();
-    let mut bytes = create(&new.join(BYTES))?;
+    in_batch(|batch| {
+        let parts =
+            write_contents(new, new_files, &old_paths, batch.create_file(&new.join(BYTES))?)?;
+        let page_format = before.page_format.clone();
+        let list = BundleList { old: checkpoint_of(before), page_format, new: after, parts };
+        batch.write_file(&new.join(LIST), &*serde_json::to_vec(&list)?)
+    })?;
+    Ok(Packed::Done)
+}
+
+/// Writes the files that are not linked to an old one into `bytes`, and describes all files.
+fn write_contents(
+    new: &Path,
+    new_files: Vec<(PathBuf, fs::Metadata)>,
+    old_paths: &BTreeMap<(u64, u64), PathBuf>,
+    mut bytes: File,
+) -> io::Result<Vec<(PathBuf, Part)>> {
     let mut parts = Vec::new();
     for (path, metadata) in new_files {
         let part = match old_paths.get(&inode(&metadata)) {
@@ -138,10 +156,11 @@ pub(super) fn pack(
         };
         parts.push((path, part));
     }
-    let page_format = before.page_format.clone();
-    let list = BundleList { old: checkpoint_of(before), page_format, new: after, parts };
-    create(&new.join(LIST))?.write_all(&serde_json::to_vec(&list)?)?;
-    Ok(Packed::Done)
+    Ok(parts)
+}
+
+fn inode(file: &fs::Metadata) -> (u64, u64) {
+    (file.dev(), file.ino())
 }
 
 /// Everything in [`CONTENT`], with paths that are relative to `data`.
@@ -198,7 +217,8 @@ pub(super) async fn fetch(
 }
 
 async fn download(session: &Session, name: &str, to: &Path) -> Result<(), PostgresError> {
-    let mut file = create(&to.join(name)).map_err(transient)?;
+    let file = to.join(name);
+    replace_file(&file, b"").map_err(transient)?;
     for offset in (0_u64..).step_by(CHUNK_BYTES) {
         let query = format!(
             "select encode(pg_read_binary_file('{name}', {offset}, {CHUNK_BYTES}, true), 'hex')"
@@ -210,7 +230,7 @@ async fn download(session: &Session, name: &str, to: &Path) -> Result<(), Postgr
         let digits = row.text(0).ok_or_else(gone)?.as_bytes();
         let value = |digit: u8| (digit & 15) + 9 * (digit >> 6 & 1);
         let chunk = digits.chunks_exact(2).map(|pair| value(pair[0]) << 4 | value(pair[1]));
-        run_blocking(|| file.write_all(&chunk.collect::<Vec<_>>())).map_err(transient)?;
+        append_to_file(&file, &chunk.collect::<Vec<_>>()).map_err(transient)?;
         if digits.len() < 2 * CHUNK_BYTES {
             break;
         }
@@ -220,27 +240,29 @@ async fn download(session: &Session, name: &str, to: &Path) -> Result<(), Postgr
 
 /// Builds the `new` data directory from the bundle that has been downloaded into it.
 pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
+    in_batch(|batch| create_parts(batch, old, new))
+}
+
+fn create_parts(batch: &mut Batch, old: &PostgresInstance, new: &Path) -> io::Result<()> {
     let mut bytes = File::open(new.join(BYTES))?;
     for (path, part) in read_list(new)?.parts {
         let to = inside(new, &path)?;
         match (part, old.wal_parent.as_deref()) {
             (Part::Directory, Some(parent)) if path == Path::new("pg_wal") => {
-                symlink(new_wal_directory(parent), &to)?;
+                batch.symlink(&new_wal_directory(parent), &to)?;
                 make_directory(&fs::read_link(&to)?)?;
             }
             // Tablespace locations can differ between members, so use the local one.
             (Part::Directory, _) if is_tablespace(&path) => {
-                symlink(fs::read_link(old.data.join(&path))?, to)?
+                batch.symlink(&fs::read_link(old.data.join(&path))?, &to)?
             }
-            (Part::Directory, _) => make_directory(&to)?,
-            (Part::Table { old: from }, _) => link_table(&inside(&old.data, &from)?, &to)?,
+            (Part::Directory, _) => batch.make_directory(&to)?,
+            (Part::Table { old: from }, _) => link_table(batch, &inside(&old.data, &from)?, &to)?,
             (Part::File { stored, length }, _) => {
                 // Write the trailing zeros explicitly. With a sparse WAL file, PostgreSQL could run
                 // out of disk space during a commit.
                 let zeros = io::repeat(0).take(length.saturating_sub(stored));
-                if io::copy(&mut (&mut bytes).take(stored).chain(zeros), &mut create(&to)?)?
-                    != length
-                {
+                if batch.write_file(&to, (&mut bytes).take(stored).chain(zeros))? != length {
                     return Err(damaged("the downloaded catalogs are incomplete".into()));
                 }
             }
@@ -249,7 +271,7 @@ pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn link_table(from: &Path, to: &Path) -> io::Result<()> {
+fn link_table(batch: &mut Batch, from: &Path, to: &Path) -> io::Result<()> {
     let with =
         |path: &Path, suffix: &str| path.with_file_name(format!("{}{suffix}", name_of(path)));
     // Unlogged tables have no data on a standby.
@@ -265,7 +287,7 @@ fn link_table(from: &Path, to: &Path) -> io::Result<()> {
             if !with(from, &suffix).try_exists()? {
                 break;
             }
-            fs::hard_link(with(from, &suffix), with(to, &suffix))?;
+            batch.hard_link(&with(from, &suffix), &with(to, &suffix))?;
         }
     }
     Ok(())
@@ -293,10 +315,4 @@ fn inside(data: &Path, path: &Path) -> io::Result<PathBuf> {
     is_inside.then(|| data.join(path)).ok_or_else(|| {
         damaged(format!("{} is not a valid path in a data directory", path.display()))
     })
-}
-
-/// Creates a new file. An existing file is never overwritten, because it may be a hard link to a
-/// table's data file.
-fn create(file: &Path) -> io::Result<File> {
-    File::options().write(true).create_new(true).mode(0o600).open(file)
 }

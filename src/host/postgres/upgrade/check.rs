@@ -2,15 +2,14 @@
 //! runs the new version's `initdb`. On the primary, `pg_upgrade` later populates the resulting
 //! empty database.
 
-use std::{fs, io};
+use std::io;
 
 use pg_replica_protocol::control::UpgradePlan;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::Diagnostic;
-use pg_replica_protocol::postgres::{PostgresError, ServerRole};
+use pg_replica_protocol::postgres::{Observation, PostgresError, ServerRole};
 
 use crate::mounts::is_mount_point;
-use crate::postgres::OsPostgres;
 use crate::postgres::backup::repository::installed_version;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters;
@@ -18,15 +17,16 @@ use crate::postgres::configuration::settings::{self, ServerSettings};
 use crate::postgres::configuration::user_files::{self, UserFile};
 use crate::postgres::data_directory::retained;
 use crate::postgres::data_directory::wal_directory::new_wal_option;
-use crate::postgres::files::{remove_file, replace_file, transient};
+use crate::postgres::files::{exchange, remove_file, replace_file, transient};
+use crate::postgres::managed_server::ManagedServer;
 use crate::postgres::process::session::{REMOTE_TIMEOUT, Row};
 use crate::postgres::programs::run;
 use crate::postgres::replication::user_slots;
 
 use super::relation_files::is_catalog;
 use super::{
-    Upgrader, bundle, carry_over_files, databases, exchange, pg_upgrade, require,
-    second_of_version, would_be_lost,
+    Upgrader, bundle, carry_over_files, databases, pg_upgrade, require, second_of_version,
+    would_be_lost,
 };
 
 const FACTS: &str = "select (select rolname from pg_authid where oid = 10) as superuser, \
@@ -51,7 +51,7 @@ impl Upgrader {
     /// `copies` means that this member will take a base backup instead of relinking its files.
     pub(super) async fn check_upgrade(
         &self,
-        postgres: &OsPostgres,
+        seen: &Observation,
         plan: &UpgradePlan,
         copies: bool,
     ) -> Result<(), PostgresError> {
@@ -66,8 +66,8 @@ impl Upgrader {
         let extension = new.installation.require_extension();
         extension.map_err(Diagnostic::public).map_err(PostgresError::Permanent)?;
         let facts = self.server.session().await?.row(FACTS, REMOTE_TIMEOUT).await?;
-        check_next_archive(postgres, plan, &facts).await?;
-        check_replication(postgres, plan, &facts).await?;
+        check_next_archive(old, seen, plan, &facts).await?;
+        check_replication(&self.server, seen, plan, &facts).await?;
         if !copies {
             self.check_page_format().await?;
         }
@@ -90,8 +90,12 @@ impl Upgrader {
     }
 
     pub(super) fn end_login_of_check(&self) -> Result<(), PostgresError> {
-        let was_allowed = fs::remove_file(self.instance().upgrade_login_file()).is_ok();
-        if was_allowed { self.server.write_settings_again() } else { Ok(()) }
+        let file = self.instance().upgrade_login_file();
+        if !file.exists() {
+            return Ok(());
+        }
+        remove_file(&file).map_err(transient)?;
+        self.server.write_settings_again()
     }
 
     /// Checks that this standby has the same page format as the primary, which is required for
@@ -150,18 +154,19 @@ impl Upgrader {
 
 /// Checks that the old archive will be complete, and that the new version has a separate archive.
 async fn check_next_archive(
-    postgres: &OsPostgres,
+    instance: &PostgresInstance,
+    seen: &Observation,
     plan: &UpgradePlan,
     facts: &Row,
 ) -> Result<(), PostgresError> {
-    let details = postgres.observation().await?.details;
-    let archive = details.archive.unwrap_or_default();
+    let details = &seen.details;
+    let archive = details.archive.clone().unwrap_or_default();
     require(archive.failed_file.is_none(), "archiving is failing; see `pg_replica status`")?;
     // After the shutdown, we read `archive_mode` from the configuration files to find out whether
     // the server was archiving. The files must therefore match the running server.
     let is_changing = details.pending_restart.iter().any(|name| name == "archive_mode");
     require(!is_changing, "archive_mode has changed; run `pg_replica restart --pending` first")?;
-    if postgres.instance().backup_config().exists() {
+    if instance.backup_config().exists() {
         return check_pgbackrest(plan.to).await;
     }
     let command = facts.text("command").unwrap_or_default();
@@ -172,18 +177,19 @@ async fn check_next_archive(
                unarchived WAL; set the command, or turn archive_mode off";
     require(!command.is_empty() || facts.is_true("has_library"), why)?;
     let mixes = Diagnostic::from("old and new WAL must not share an archive");
-    let can_change = !facts.is_true("has_library") && !postgres.instance().restrict_commands;
+    let can_change = !facts.is_true("has_library") && !instance.restrict_commands;
     require(can_change, diagnostic!("{}; disable archiving until after the upgrade", mixes))?;
     let is_other = plan.archive_command.as_ref().is_some_and(|new| new != command);
     require(is_other, diagnostic!("{}; specify a new archive with --archive-command", mixes))
 }
 
 async fn check_replication(
-    postgres: &OsPostgres,
+    server: &ManagedServer,
+    seen: &Observation,
     plan: &UpgradePlan,
     facts: &Row,
 ) -> Result<(), PostgresError> {
-    let old = &postgres.instance().installation;
+    let old = &server.instance().installation;
     let keeps_logical = old.major() >= KEEPS_LOGICAL_REPLICATION;
     let why = diagnostic!(
         "subscriptions would silently skip rows after an upgrade from {}; drop the subscriptions \
@@ -194,8 +200,8 @@ async fn check_replication(
     if let Some(origin) = facts.text("origin") {
         require(plan.lose_slots, would_be_lost("origin", origin))?;
     }
-    let is_primary = postgres.observation().await?.role == ServerRole::Primary;
-    for slot in user_slots::read(&*postgres.server().session().await?).await? {
+    let is_primary = seen.role == ServerRole::Primary;
+    for slot in user_slots::read(&*server.session().await?).await? {
         let why = would_be_lost("slot", &slot.name);
         require(!is_primary || plan.lose_slots || (slot.logical && keeps_logical), why)?;
     }

@@ -12,10 +12,10 @@ mod pg_upgrade;
 mod relation_files;
 mod untrusted_functions;
 
-use std::os::unix::fs::symlink;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
 use parking_lot::Mutex;
 use pg_replica_protocol::control::UpgradePlan;
@@ -23,23 +23,23 @@ use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ids::{ClusterId, CommandId, Epoch, SystemId};
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, SecondDirectory, ServerRole, Unusable, UpgradeWork, Upstream,
+    Observation, PostgresError, SecondDirectory, ServerRole, UpgradeWork, Upstream,
 };
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::guard::kill_upgrade_tools;
 
 use super::configuration::installation::major_version_of;
-use super::configuration::instance::{PostgresInstance, make_directory};
+use super::configuration::instance::PostgresInstance;
 use super::configuration::user_files::UserFile;
 use super::data_directory::wal_directory::remove_with_wal;
-use super::data_directory::{CONTROL_FILE, check_version, tablespaces, volumes};
+use super::data_directory::{check_version, tablespaces, volumes};
+use super::directory_state::{CONTROL_FILE, DirectoryState, install};
 use super::files::{
-    blocking, remove_directory, remove_file, replace_file, run_blocking, sibling, sync_directory,
-    sync_file_system, transient,
+    Batch, blocking, entries, in_batch, make_directory, remove_directory, remove_file, rename,
+    replace_file, sibling, transient,
 };
-use super::operations::{ManagedServer, OsPostgres};
+use super::managed_server::ManagedServer;
 use super::process::kill::{KillReason, kill_server_blocking};
 use super::programs::run;
 use super::wal::archive::unarchived_file;
@@ -49,13 +49,9 @@ use super::wal::timeline_epochs::TimelineEpochs;
 use bundle::Packed;
 use relation_files::RelationFiles;
 
-/// A marker that is written to the old directory before `pg_upgrade` starts. It contains the old
-/// system identifier.
-const CONVERTING: &str = "pg_replica.converting";
-
 /// Files with these name prefixes hold transient server state, so they are not carried over to the
 /// new directory.
-const TRANSIENT_PREFIXES: [&str; 8] = [
+const TRANSIENT_PREFIXES: [&str; 7] = [
     "postmaster.",
     "standby.signal",
     "backup_label",
@@ -63,7 +59,6 @@ const TRANSIENT_PREFIXES: [&str; 8] = [
     "tablespace_map",
     "pgsql_tmp",
     "pg_replica.age",
-    CONVERTING,
 ];
 
 #[derive(Default)]
@@ -82,14 +77,6 @@ struct RunningCheck {
     request: CommandId,
     task: AbortOnDropHandle<()>,
     result: Option<Result<(), Diagnostic>>,
-}
-
-/// The observation to report while `pg_upgrade` is running. The temporary servers that `pg_upgrade`
-/// starts do not accept clients, and they must not be mistaken for a primary.
-pub(super) fn while_converting(instance: &PostgresInstance) -> Option<Observation> {
-    let text = fs::read_to_string(instance.data.join(CONVERTING)).ok()?;
-    let seen = Observation::of_damaged_directory(SystemId(text.parse().ok()?), "".into());
-    Some(Observation { unusable: Some(Unusable::InUpgrade), ..seen })
 }
 
 fn second(instance: &PostgresInstance) -> PathBuf {
@@ -137,20 +124,21 @@ impl Upgrader {
         Ok(Some(if is_old { SecondDirectory::Old } else { SecondDirectory::Unfinished }))
     }
 
+    /// Only the check needs an observation, so `observe` is not awaited otherwise.
     pub(super) async fn run(
         &self,
-        postgres: &OsPostgres,
         work: &UpgradeWork,
         epoch: Epoch,
+        observe: impl Future<Output = Result<Observation, PostgresError>>,
     ) -> Result<(), PostgresError> {
         self.end_check().await?;
         match work.clone() {
             UpgradeWork::Check { id, plan, copies } => {
                 let own = self.clone();
-                let postgres = postgres.clone();
+                let seen = observe.await?;
                 let mut check = self.memory.check.lock();
                 let task = AbortOnDropHandle::new(tokio::spawn(async move {
-                    let result = own.check_upgrade(&postgres, &plan, copies).await;
+                    let result = own.check_upgrade(&seen, &plan, copies).await;
                     if let Some(check) = &mut *own.memory.check.lock() {
                         check.result = Some(result.map_err(|why| why.to_diagnostic()));
                     }
@@ -191,8 +179,8 @@ impl Upgrader {
         self.require_archived(ServerRole::Primary).await?;
         let files_before = self.on_files(RelationFiles::record).await?;
         let before = ControlFile::read(old).await?;
-        let system_id = before.system_id.0.to_string();
-        replace_file(&old.data.join(CONVERTING), system_id.as_bytes()).map_err(transient)?;
+        let converting = DirectoryState::Converting { system_id: before.system_id };
+        converting.write(&old.data).map_err(transient)?;
         if !plan.trust_functions {
             untrusted_functions::check_after_shutdown(old).await?;
         }
@@ -256,37 +244,35 @@ impl Upgrader {
             // them to inspect the new data directory.
             second_of_version(old, major_version_of(&new)?)?;
             carry_over_files(&old.data, &new)?;
-            fs::write(new.join("standby.signal"), "")?;
-            Ok([tablespaces::used_by(&new)?, vec![new.join("pg_wal"), new]].concat())
+            replace_file(&new.join("standby.signal"), b"")
         };
-        for directory in self.on_files(finish).await? {
-            sync_file_system(directory).await.map_err(transient)?;
-        }
-        self.exchange()
+        self.on_files(finish).await?;
+        self.install_second(DirectoryState::Ready).await
     }
 
     async fn keep_old(&self) -> Result<(), PostgresError> {
         if self.second_directory().map_err(transient)? == Some(SecondDirectory::Old) {
-            // The tablespaces' generation counters advanced while the new directory was in use, so
-            // the old directory's counter no longer matches them.
-            self.on_files(|new| volumes::forget(&second(new)).and(sync_directory(&second(new))))
-                .await?;
-            self.exchange()?;
+            let prepare = |new: &PostgresInstance| {
+                // The tablespaces' generation counters advanced while the new directory was in use,
+                // so the old directory's counter no longer matches them.
+                volumes::forget(&second(new))?;
+                system_id_of_old(&second(new))
+            };
+            let system_id = self.on_files(prepare).await?;
+            self.install_second(DirectoryState::Converting { system_id }).await?;
         }
         self.on_files(undo_pg_upgrade).await?;
         self.discard_second().await
     }
 
-    /// Swaps the two directories. This runs synchronously, because a background thread could
-    /// perform the swap after the operation has been canceled.
-    fn exchange(&self) -> Result<(), PostgresError> {
+    /// Swaps the two directories.
+    async fn install_second(&self, state: DirectoryState) -> Result<(), PostgresError> {
         let instance = self.instance();
-        let data = &self.instance().data;
-        run_blocking(|| {
-            exchange(data, &second(instance)).map_err(transient)?;
-            check_version(instance)?;
-            sync_directory(data.parent().unwrap_or(data)).map_err(transient)
-        })
+        let second = second(instance);
+        let installed = install(&instance.data, &second, state, Some(&second)).await;
+        // After an error, either version may be in place.
+        let selected = check_version(instance);
+        installed.map_err(transient).and(selected)
     }
 
     async fn discard_second(&self) -> Result<(), PostgresError> {
@@ -325,8 +311,7 @@ impl UpgradeMemory {
         }
         kill_server_blocking(&second, KillReason::LeftoverUpgradeServer);
         self.sweep(instance)?;
-        fs::rename(&second, &discarded)?;
-        sync_directory(second.parent().unwrap_or(&second))?;
+        rename(&second, &discarded)?;
         remove_file(&discarded.join(CONTROL_FILE))
     }
 
@@ -373,9 +358,8 @@ fn lost_slot(old: &PostgresInstance) -> io::Result<Option<String>> {
 /// Kills `pg_upgrade` and any server that it started on the old directory. Then restores the old
 /// `pg_control`.
 fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
-    let marker = old.data.join(CONVERTING);
     let control = old.data.join(CONTROL_FILE);
-    if !marker.try_exists()? {
+    if !matches!(DirectoryState::read(&old.data)?, DirectoryState::Converting { .. }) {
         return Ok(());
     }
     kill_upgrade_tools(&pg_upgrade::directory(old));
@@ -383,7 +367,7 @@ fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
     if !control.try_exists()? {
         let renamed = sibling(&control, "old");
         match relation_files::written_by_new_version(old, &renamed)? {
-            None => fs::rename(renamed, &control)?,
+            None => rename(&renamed, &control)?,
             // Without `pg_control`, the directory is treated as damaged, and a standby is elected.
             Some(relation) => tracing::error!(
                 "the new version has written to {}, so the old version can no longer use this \
@@ -392,13 +376,16 @@ fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
             ),
         }
     }
-    sync_directory(&old.data.join("global"))?;
-    remove_file(&marker)?;
-    sync_directory(&old.data)
+    DirectoryState::Ready.write(&old.data)
 }
 
-fn exchange(one: &Path, other: &Path) -> io::Result<()> {
-    Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
+/// Reads the system identifier, with which `pg_control` begins. `pg_upgrade` renames that file.
+fn system_id_of_old(old: &Path) -> io::Result<SystemId> {
+    let control = old.join(CONTROL_FILE);
+    let mut file = File::open(&control).or_else(|_| File::open(sibling(&control, "old")))?;
+    let mut bytes = [0; 8];
+    file.read_exact(&mut bytes)?;
+    Ok(SystemId(u64::from_ne_bytes(bytes)))
 }
 
 /// Finds the tablespace's subdirectory for a major version, such as `PG_15_202209061`.
@@ -411,10 +398,6 @@ fn name_of(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
-}
-
 /// Carries the configuration files and any other user files over to the new directory.
 fn carry_over_files(old: &Path, new: &Path) -> io::Result<()> {
     // Remove the default configuration files that `initdb` created. A file that is absent from the
@@ -425,22 +408,28 @@ fn carry_over_files(old: &Path, new: &Path) -> io::Result<()> {
         !bundle::CONTENT.contains(&name)
             && !TRANSIENT_PREFIXES.iter().any(|it| name.starts_with(it))
     };
-    entries(old)?.into_iter().filter(is_user_file).try_for_each(|path| link_into(new, &path))
+    let mut user_files = entries(old)?.into_iter().filter(is_user_file);
+    in_batch(|batch| user_files.try_for_each(|path| link_into(batch, new, &path)))
 }
 
-fn link_into(directory: &Path, from: &Path) -> io::Result<()> {
+fn link_into(batch: &mut Batch, directory: &Path, from: &Path) -> io::Result<()> {
     let to = directory.join(from.file_name().unwrap_or_default());
-    let linked = if from.is_symlink() {
-        remove_file(&to).and_then(|()| symlink(fs::read_link(from)?, &to))
-    } else if from.is_dir() {
-        make_directory(&to)
-            .and_then(|()| entries(from)?.iter().try_for_each(|it| link_into(&to, it)))
-    } else {
-        // Fall back to copying, because hard-linking another user's file may not be permitted.
-        remove_file(&to)?;
-        fs::hard_link(from, &to).or_else(|_| fs::copy(from, &to).map(drop))
+    let mut link = || {
+        if from.is_symlink() {
+            batch.remove_file(&to)?;
+            batch.symlink(&fs::read_link(from)?, &to)
+        } else if from.is_dir() {
+            batch.make_directory(&to)?;
+            entries(from)?.iter().try_for_each(|inside| link_into(batch, &to, inside))
+        } else {
+            batch.remove_file(&to)?;
+            // Fall back to copying, because hard-linking another user's file may not be permitted.
+            batch
+                .hard_link(from, &to)
+                .or_else(|_| batch.write_file(&to, File::open(from)?).map(drop))
+        }
     };
-    match linked {
+    match link() {
         Err(why) if why.kind() != io::ErrorKind::NotFound => {
             Err(io::Error::other(format!("could not copy {}: {why}", from.display())))
         }

@@ -12,13 +12,13 @@ use pg_replica_protocol::postgres::PostgresError;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use crate::postgres::configuration::instance::{PostgresInstance, make_directory};
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
-use crate::postgres::files::{remove_directory, transient};
+use crate::postgres::files::{entries, make_directory, remove_directory, replace_file, transient};
 use crate::postgres::process::session::{Session, SessionError, connect_to_temporary_server};
 use crate::priority::make_program_usual;
 
-use super::{entries, name_of};
+use super::name_of;
 
 /// Files in [`directory`] that hold the authentication rules and the bootstrap superuser's name.
 const HBA: &str = "hba.conf";
@@ -67,8 +67,8 @@ pub(super) fn prepare_directory(
     make_directory(&directory)?;
     // Trust authentication is safe, because only the node's account can access the socket
     // directory.
-    fs::write(directory.join(HBA), "local all all trust\n")?;
-    fs::write(directory.join(SUPERUSER), superuser)
+    replace_file(&directory.join(HBA), b"local all all trust\n")?;
+    replace_file(&directory.join(SUPERUSER), superuser.as_bytes())
 }
 
 /// Runs `pg_upgrade --check` against the running server.

@@ -8,7 +8,7 @@
 //! interrupted. Since a function could be created after that check, the search is repeated after
 //! the primary has shut down, when clients can no longer change the schema.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use tokio::process::Child;
 use tokio::time::sleep;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::transient;
+use crate::postgres::files::{transient, volatile};
 use crate::postgres::process::POLL_INTERVAL;
 use crate::postgres::process::session::{Session, SessionError};
 use crate::postgres::programs::error_lines;
@@ -101,7 +101,7 @@ pub(super) fn require_none(functions: &[String]) -> Result<(), PostgresError> {
 /// reach.
 pub(super) async fn check_after_shutdown(old: &PostgresInstance) -> Result<(), PostgresError> {
     let mut command = pg_upgrade::old_server(old).await?;
-    let log = File::create(log_file(old)).map_err(transient)?;
+    let log = volatile::open_log(&log_file(old)).map_err(transient)?;
     command.stdout(Stdio::null()).stderr(log).kill_on_drop(true);
     let mut server = command.spawn().map_err(transient)?;
     make_program_usual(server.id());

@@ -17,7 +17,7 @@ use pg_replica_protocol::ids::{Lsn, Timeline};
 use pg_replica_protocol::postgres::ArchiveState;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 
-use crate::postgres::files::{replace_file, sync_directory};
+use crate::postgres::files::{Batch, in_batch, rename, replace_file};
 
 use super::timeline_history::{TimelineHistory, history_file, timelines_with_history, wal_files};
 
@@ -129,7 +129,7 @@ fn try_skip(data: &Path, name: &str) -> io::Result<bool> {
         return Ok(false);
     }
     let status = |suffix: &str| status_directory(data).join(format!("{name}.{suffix}"));
-    fs::rename(status("ready"), status("done"))?;
+    rename(&status("ready"), &status("done"))?;
     tracing::info!("skipping {name}, which could not be archived and is not needed for restores");
     Ok(true)
 }
@@ -149,7 +149,8 @@ fn is_skippable(data: &Path, name: &str) -> io::Result<bool> {
 fn mark_placeholders(data: &Path) -> io::Result<()> {
     for timeline in timelines_with_history(data)? {
         if TimelineHistory::read(data, timeline)?.is_placeholder() {
-            mark(&status_directory(data), &name_of(&history_file(data, timeline)))?;
+            let name = name_of(&history_file(data, timeline));
+            in_batch(|batch| mark(batch, &status_directory(data), &name))?;
         }
     }
     Ok(())
@@ -163,7 +164,7 @@ pub(crate) fn mark_histories(data: &Path) -> io::Result<()> {
     for timeline in timelines_with_history(data)? {
         let name = name_of(&history_file(data, timeline));
         if !status.join(format!("{name}.done")).exists() {
-            mark(&status, &name)?;
+            in_batch(|batch| mark(batch, &status, &name))?;
         }
     }
     Ok(())
@@ -203,21 +204,22 @@ pub(crate) fn mark_ready(
         }
         names.push(name_of(&history_file(data, timeline)));
     }
-    let mut marked = 0;
-    for name in names {
-        marked += usize::from(mark(&status_directory(data), &name)?);
-    }
-    sync_directory(&status_directory(data))?;
-    Ok(marked)
+    in_batch(|batch| {
+        let mut marked = 0;
+        for name in names {
+            marked += usize::from(mark(batch, &status_directory(data), &name)?);
+        }
+        Ok(marked)
+    })
 }
 
 /// Marks a file as ready for archiving. Returns `false` if it was already marked.
-fn mark(directory: &Path, name: &str) -> io::Result<bool> {
+fn mark(batch: &mut Batch, directory: &Path, name: &str) -> io::Result<bool> {
     let ready = directory.join(format!("{name}.ready"));
     if ready.exists() {
         return Ok(false);
     }
-    match fs::rename(directory.join(format!("{name}.done")), &ready) {
+    match batch.rename(&directory.join(format!("{name}.done")), &ready) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => replace_file(&ready, b"")?,
         renamed => renamed?,
     }

@@ -1,7 +1,6 @@
 //! Reads WAL and timeline information directly from a data directory, without a running server.
 
 pub(super) mod archive;
-pub(super) mod completeness;
 pub(super) mod control_file;
 pub(super) mod timeline_epochs;
 pub(super) mod timeline_history;

@@ -12,9 +12,7 @@ use std::{fs, io};
 
 use pg_replica_protocol::ids::{Lsn, Timeline};
 
-use crate::postgres::files::{
-    damaged, remove_file, replace_file, replace_file_unsynced, sync_directory,
-};
+use crate::postgres::files::{damaged, remove_file, replace_file, sync_directory, volatile};
 
 /// The contents of a history file that only reserves a timeline ID.
 const PLACEHOLDER: &str = "# This timeline is not in the history of its cluster.\n";
@@ -166,7 +164,7 @@ pub(crate) fn write_missing_before(
             Some(text) => replace_file(&file, text.as_bytes())?,
             // No fsync is needed, because a file left empty by a power failure is also a valid
             // placeholder.
-            None => replace_file_unsynced(&file, PLACEHOLDER.as_bytes())?,
+            None => volatile::replace_file(&file, PLACEHOLDER.as_bytes())?,
         }
     }
     if newest.is_some() { sync_directory(&data.join("pg_wal")) } else { Ok(()) }

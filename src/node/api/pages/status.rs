@@ -177,6 +177,10 @@ pub struct MemberStatus {
     /// report is stale.
     #[serde(flatten)]
     pub details: Details,
+    /// The version of the settings that `pending_restart` reflects; `None` while the member is
+    /// applying new parameters, or is not reporting.
+    #[serde(default)]
+    pub settings_version: Option<u64>,
     /// The age of the member's latest report; `None` if it has not reported yet.
     pub report_age_ms: Option<u64>,
     /// The address on which this member accepts connections from other members.
@@ -482,6 +486,7 @@ fn member(
         disks: valid.map(|report| report.disks.clone()).unwrap_or_default(),
         in_progress: activity.map(|text| names.put_into(&text)),
         details: details(view, node, &names, audience),
+        settings_version: valid.and_then(|report| report.settings_version),
         report_age_ms: age.map(millis),
         address: known.address.clone(),
         api: report.and_then(|report| report.api.clone()),

@@ -216,6 +216,9 @@ impl Agent {
             // This happens, for example, if the WAL needed to reach consistency has been removed.
             self.directory.note_permanent_failure(cx.now);
         }
+        if matches!(why, PostgresError::RewindFailed(_)) && cx.rules.give_up_failing_rewind() {
+            self.directory.note_failed_rewind(cx.now);
+        }
         if matches!(why, PostgresError::Disk(_)) {
             self.directory.clear_suspicion();
             self.state.forget_stall();

@@ -97,8 +97,29 @@ impl Agent {
             activity: self.activity(now),
             written_history: Default::default(),
             details: seen.map(|seen| seen.details.clone()).unwrap_or_default(),
+            settings_version: self.applied_settings(cx),
             api: None,
         }
+    }
+
+    /// A member that has yet to copy the cluster's database counts as up to date, because it
+    /// applies the parameters before it starts a server.
+    fn applied_settings(&self, cx: &Context) -> Option<u64> {
+        let is_applied = |seen: &Observation| {
+            let awaits_copy = !seen.is_usable() && cx.control.system_id.is_some();
+            awaits_copy || !self.has_new_parameters(seen, cx)
+        };
+        let is_current = !cx.control.keeps_data(cx.me)
+            || self.postgres.last().is_some_and(is_applied)
+            || !cx.rules.report_only_applied_settings();
+        is_current.then_some(cx.control.settings.version)
+    }
+
+    /// Whether the cluster has parameters that this member has neither applied nor rejected.
+    pub(super) fn has_new_parameters(&self, seen: &Observation, cx: &Context) -> bool {
+        let wanted = &*cx.control.parameters_of(cx.me);
+        let rejected = self.rejected_parameters.as_ref().map(|(rejected, _)| rejected);
+        seen.parameters != *wanted && rejected != Some(wanted)
     }
 
     /// What the node is currently doing to PostgreSQL, for `status`.

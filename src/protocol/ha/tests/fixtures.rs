@@ -229,6 +229,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         links: [].into(),
         raft_write_ms: 0,
         primary_heard_ms: None,
+        settings_version: None,
         written_history: Default::default(),
     }
 }

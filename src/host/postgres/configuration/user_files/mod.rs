@@ -14,15 +14,16 @@
 mod lines;
 mod trial;
 
-use std::io::Write;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use crate::postgres::files::{blocking, briefly_blocking, replace_file, sibling};
+use crate::postgres::files::{
+    append_to_file, blocking, briefly_blocking, make_directory, replace_file, sibling,
+};
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 
-use super::instance::{PostgresInstance, make_directory};
+use super::instance::PostgresInstance;
 use super::settings;
 
 use lines::Line;
@@ -209,10 +210,8 @@ pub(crate) fn revert(instance: &PostgresInstance, file: UserFile) -> io::Result<
 pub(crate) fn include_for_start_by_hand(instance: &PostgresInstance) {
     let file = instance.data.join(UserFile::Parameters.name());
     let include = format!("include_if_exists = '{}'", settings::FILE);
-    if instance.read_text(&file).is_ok_and(|text| text.lines().all(|line| line != include))
-        && let Ok(mut file) = fs::OpenOptions::new().append(true).open(file)
-    {
-        let _ = file.write_all(format!("\n{include}\n").as_bytes());
+    if instance.read_text(&file).is_ok_and(|text| text.lines().all(|line| line != include)) {
+        let _ = append_to_file(&file, format!("\n{include}\n").as_bytes());
     }
 }
 

@@ -13,10 +13,10 @@ use std::{fs, io};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::postgres::configuration::instance::{PostgresInstance, make_directory};
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
 use crate::postgres::configuration::settings::{self, ServerSettings};
-use crate::postgres::files::blocking;
+use crate::postgres::files::{blocking, volatile};
 use crate::postgres::programs::{run, run_with};
 
 use super::UserFile;
@@ -105,9 +105,9 @@ pub(super) async fn find_error(
 fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Result<TempDir> {
     let directory = tempfile::tempdir_in(instance.socket_directory())?;
     let data = directory.path().join("data");
-    DIRECTORIES.iter().try_for_each(|name| make_directory(&data.join(name)))?;
+    DIRECTORIES.iter().try_for_each(|name| volatile::make_directory(&data.join(name), 0o700))?;
     for name in ["PG_VERSION", "global/pg_control"].map(Path::new) {
-        fs::copy(instance.data.join(name), data.join(name))?;
+        volatile::replace_file(&data.join(name), &fs::read(instance.data.join(name))?)?;
     }
     for other in UserFile::ALL {
         let good = if file.has_parameters() { other.last_good(instance) } else { None };
@@ -121,7 +121,7 @@ fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Resul
             let proven = parameters::load_proven(instance)?;
             text += &settings::text(instance, &ServerSettings::default(), proven)?;
         }
-        fs::write(data.join(other.name()), text)?;
+        volatile::replace_file(&data.join(other.name()), text.as_bytes())?;
     }
     Ok(directory)
 }

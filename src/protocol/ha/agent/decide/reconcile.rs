@@ -297,11 +297,9 @@ impl Situation<'_> {
         if !self.cx.rules.apply_cluster_parameters() {
             return None;
         }
-        let wanted = &*self.cx.control.parameters_of(self.cx.me);
-        let rejected = self.agent.rejected_parameters.as_ref();
-        let rejected = rejected.is_some_and(|(rejected, _)| rejected == wanted);
-        let changed = self.seen.parameters != *wanted && !rejected;
-        if changed || self.agent.is_requested(MemberRequest::Reload) {
+        let has_changed = self.agent.has_new_parameters(self.seen, self.cx);
+        if has_changed || self.agent.is_requested(MemberRequest::Reload) {
+            let wanted = &*self.cx.control.parameters_of(self.cx.me);
             return Some(NextStep::Run(Operation::SetParameters(wanted.clone())));
         }
         let restart =

@@ -11,15 +11,25 @@ use crate::postgres::Observation;
 /// the cause of its failure may be gone.
 const CONDEMNED_FOR: Duration = Duration::from_mins(1);
 
+/// After this many failures, we give up on the directory. The backoff between them outlasts a
+/// restart of the rewind's source.
+const FAILURES_MAX: u32 = 6;
+/// A failure that is known to recur is given only one more try.
+const PERMANENT_FAILURES_MAX: u32 = 2;
+
 /// The evidence that only a base backup can help. Failures count only while the disks are healthy.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 enum Suspicion {
-    #[default]
-    None,
-    /// Starting or rewinding has failed in a way that is known to recur.
-    FailedOnce,
-    /// It has failed again, or the server still did not stream after a restart.
+    /// How often starting or rewinding has failed for a reason that may be in the directory.
+    Failures(u32),
+    /// It has failed too often, or the server still did not stream after a restart.
     Unusable(Moment),
+}
+
+impl Default for Suspicion {
+    fn default() -> Self {
+        Self::Failures(0)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -55,10 +65,18 @@ impl DataDirectory {
     }
 
     pub(crate) fn note_permanent_failure(&mut self, now: Moment) {
-        match self.suspicion {
-            Suspicion::None => self.suspicion = Suspicion::FailedOnce,
-            Suspicion::FailedOnce | Suspicion::Unusable(_) => self.mark_unusable(now),
-        }
+        self.count_failure(PERMANENT_FAILURES_MAX, now);
+    }
+
+    pub(crate) fn note_failed_rewind(&mut self, now: Moment) {
+        self.count_failure(FAILURES_MAX, now);
+    }
+
+    fn count_failure(&mut self, limit: u32, now: Moment) {
+        self.suspicion = match self.suspicion {
+            Suspicion::Failures(before) if before + 1 < limit => Suspicion::Failures(before + 1),
+            Suspicion::Failures(_) | Suspicion::Unusable(_) => Suspicion::Unusable(now),
+        };
     }
 
     pub(crate) fn mark_unusable(&mut self, now: Moment) {
@@ -66,7 +84,7 @@ impl DataDirectory {
     }
 
     pub(crate) fn clear_suspicion(&mut self) {
-        self.suspicion = Suspicion::None;
+        self.suspicion = Suspicion::default();
     }
 
     pub(crate) fn note_replaced(&mut self) {

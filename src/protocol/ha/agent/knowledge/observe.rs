@@ -97,6 +97,10 @@ impl Agent {
         if !cx.rules.pending_promotion_counts_as_primary() {
             observation.promoting = None;
         }
+        if observation.restored && !cx.rules.distrust_restored_directory() {
+            observation.restored = false;
+            observation.complete = true;
+        }
         if let RoleState::Primary(primary) = &mut self.state {
             primary.note_recovered_wal(&observation);
         }
