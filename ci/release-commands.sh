@@ -7,7 +7,7 @@ matching() { in_memory server_tests --run-ignored all -E "test(/$1/)" "${@:2}"; 
 
 # One version of PostgreSQL: all tests that depend on it, and the scenarios that exercise the commit fence.
 version() {
-    FREEZES=300 in_memory server_tests --run-ignored all -E 'not test(/^(clients|foreign|load|measure|update|upgrade|backup::(s3|random))::/)' &&
+    FREEZES=300 in_memory server_tests --run-ignored all -E 'not test(/^(clients|foreign|load|measure|sweep|update|upgrade|backup::(s3|random))::/)' &&
         run_scenarios scenarios/{requests/switchover,quorum/quorum-host-crash,rejoin/former-primary-rejoins-by-rewind}.toml \
             scenarios/async/async-{host-crash,guard-and-node-killed,guard-and-node-frozen,host-frozen}.toml
 }
