@@ -409,6 +409,9 @@ rules! {
     time_raft_writes: IgnoreSlowStateDisk,
     /// R7: an outage is never dated before a commit that a standby has confirmed.
     date_outage_after_confirmation: BackdateOutagePastCommit,
+    /// R7: while it is unknown which synchronous standbys are in effect, an outage ends only when
+    /// every possible set has confirmed the commits that were waiting.
+    end_outage_on_evidence: EndOutageOnGuess,
     /// R7: a new Raft leader extends its own measurement of an outage by that of its predecessor.
     extend_inherited_outage: ForgetInheritedOutage,
     /// I12: before retrying a request, a router checks whether the first attempt committed

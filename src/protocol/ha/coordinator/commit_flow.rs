@@ -88,16 +88,28 @@ pub(super) fn why_closed(report: &Report, control: &ControlState) -> Option<Comm
 /// if too few standbys are connected. During a change of synchronous standbys, both sets are
 /// considered until the primary reports which one is in effect.
 pub(super) fn confirmed_lsn(report: &Report, control: &ControlState) -> Option<Lsn> {
-    let flushed = report.position?.flush_lsn;
+    confirmations(report, control).into_iter().max().flatten()
+}
+
+/// Whether the report leaves no doubt that commits up to `lsn` have been confirmed, or at least
+/// says which standbys have to confirm them.
+pub(super) fn is_conclusive(report: &Report, control: &ControlState, lsn: Lsn) -> bool {
+    let confirmations = confirmations(report, control);
+    confirmations.len() == 1 || confirmations.iter().all(|confirmed| *confirmed >= Some(lsn))
+}
+
+/// The confirmed LSN according to each set of synchronous standbys that may be in effect.
+fn confirmations(report: &Report, control: &ControlState) -> Vec<Option<Lsn>> {
     let configs = control.sync.configs.iter().filter(|it| it.epoch() == control.elected.epoch);
     let sets = configs.map(SyncConfig::setting);
     let is_known = sets.clone().any(|set| set == report.sync);
-    let confirmed = sets.filter(|set| !is_known || *set == report.sync).filter_map(|set| {
+    let confirmed = sets.filter(|set| !is_known || *set == report.sync).map(|set| {
+        let flushed = report.position?.flush_lsn;
         let Some(others) = set.confirmations.checked_sub(1) else { return Some(flushed) };
         let standbys = report.attached_standbys.iter();
         let standbys =
             standbys.filter(|it| it.epoch == set.epoch && set.standbys.contains(&it.node));
         standbys.map(|it| it.flush_lsn.min(flushed)).sorted().nth_back(others as usize)
     });
-    confirmed.max()
+    confirmed.collect()
 }

@@ -14,7 +14,7 @@ use crate::postgres::Process;
 use crate::rules::Rules;
 
 use super::Coordinator;
-use super::commit_flow::{CommitBlocker, CommitFlow, confirmed_lsn, why_closed};
+use super::commit_flow::{CommitBlocker, CommitFlow, confirmed_lsn, is_conclusive, why_closed};
 use crate::ha::agent::CheckPace;
 use crate::ha::report::{Report, report_limit};
 
@@ -53,6 +53,8 @@ pub(super) struct OutageMeter {
     outage: Option<Outage>,
     /// The end time of an outage that was inherited from the previous Raft leader.
     inherited_end: Option<Moment>,
+    /// Where the primary's WAL ended when it was last evident that it could not commit.
+    blocked_at: Lsn,
     backlog: UnconfirmedWal,
 }
 
@@ -205,9 +207,15 @@ impl OutageMeter {
             self.backlog.update(position.flush_lsn, confirmed, now);
         }
         let evident = self.evident_outage(report, commits, control, now);
+        if let (Some(_), Some(position)) = (evident, report.position) {
+            self.blocked_at = position.flush_lsn;
+        }
+        // If a change of synchronous standbys has failed, either set may be in effect.
+        let is_conclusive =
+            is_conclusive(report, control, self.blocked_at) || !self.rules.end_outage_on_evidence();
         if let Some(outage) = evident.or(self.likely_outage(report, shut_out, control, now)) {
             self.close(outage);
-        } else if self.open_since.is_none() {
+        } else if self.open_since.is_none() && is_conclusive {
             self.has_seen_service = true;
             self.open_since = Some(now);
             self.outage.take_if(|outage| now.since(outage.since) < OUTAGE_MIN);
