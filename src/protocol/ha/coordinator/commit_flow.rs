@@ -5,7 +5,7 @@ use itertools::Itertools;
 
 use crate::control::{ControlState, SyncConfig};
 use crate::ids::{Lsn, Moment};
-use crate::postgres::{Process, ServerRole};
+use crate::postgres::{Process, ServerRole, SyncStandbys};
 
 use super::note_since;
 use crate::ha::report::Report;
@@ -40,6 +40,8 @@ pub(super) struct CommitFlow {
     pub(super) blocked: Option<(CommitBlocker, Moment)>,
     /// The LSN up to which WAL is flushed and confirmed by enough standbys.
     confirmed: Lsn,
+    /// The synchronous standbys by which that LSN was calculated.
+    confirmed_by: SyncStandbys,
     /// When that LSN was last seen to advance.
     pub(super) confirmed_at: Moment,
     /// Where the WAL ended when the running primary was first seen to be closed.
@@ -55,9 +57,13 @@ impl CommitFlow {
         let confirmed = confirmed_lsn(report, control);
         let closed = why_closed(report, control).filter(|_| runs);
         self.closed_at = closed.and(self.closed_at.or(flushed));
+        // Other standbys give another LSN, even if none of them has received anything.
+        let is_comparable = self.confirmed_by == report.sync;
+        self.confirmed_by.clone_from(&report.sync);
         // A closed primary may be waiting for the standbys to confirm the WAL that it recovered.
         // Later WAL, such as that of autovacuum, does not bring it any closer to opening.
-        let has_progressed = confirmed.is_some_and(|lsn| lsn != self.confirmed)
+        let has_progressed = is_comparable
+            && confirmed.is_some_and(|lsn| lsn != self.confirmed)
             && self.closed_at.is_none_or(|end| self.confirmed < end);
         if self.confirmed != Lsn::default() && confirmed > Some(self.confirmed) {
             self.confirmed_at = now;
