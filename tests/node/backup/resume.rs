@@ -50,7 +50,7 @@ fn a_recovery_retries_a_fetch_and_the_next_attempt_copies_only_what_has_changed(
 
     restore_until_stuck(&mut cluster, &storage, &segment);
     let second = restore_on_spare_host(&cluster, &storage, &[]);
-    assert_contains(&second.unwrap_err(), "another restore is running");
+    assert_contains(&second.unwrap_err(), "another restore, base backup or initdb is running");
     set_readable(&cluster, &segment, true);
     assert!(cluster.await_exit(SPARE));
     assert_eq!(query_spare_host(&mut cluster, CONTENT), content);

@@ -6,7 +6,6 @@
 //! copies only the files that differ from the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -39,8 +38,10 @@ use super::stanzas;
 
 /// The pauses in seconds before the attempts to fetch a WAL file.
 const FETCH_PAUSES: &str = "0 0 1 2 4 8";
-/// How often a running restore records that it is still active. It does so for two intervals ahead.
+/// How often a running restore records that it is still active.
 const ACTIVITY_INTERVAL: Duration = Duration::from_secs(1);
+/// pgBackRest may create a tablespace's directory at any moment, so its activity is recorded ahead.
+const COPY_AHEAD: Duration = Duration::from_secs(2);
 const SEGMENT_NAME_LENGTH: usize = 24;
 
 /// What the operator wants to restore.
@@ -181,15 +182,9 @@ impl Restore {
         let work = self.resume_or_begin(&instance.data, &staging).await;
         let work = work.with_context(|| format!("could not prepare {}", staged.data.display()))?;
 
-        let restored = tokio::select! {
-            restored = self.restore_into(&instance.data, &staged, &work, report) => restored,
-            Err(why) = self.stay_active(&staging, &work) => Err(why.into()),
-        };
-        match restored {
+        match self.restore_into(&instance.data, &staged, (&staging, &work), report).await {
             Ok((summary, state)) => Ok(StagedRestore { summary, state, staging }),
             Err(why) => {
-                // If this fails too, the last record still runs out within seconds.
-                drop(staging.record(self.active_for(Duration::ZERO, work)));
                 bail!(
                     "{why:#}\nThe unfinished work is kept in {}. Running the restore again \
                      resumes it.",
@@ -205,12 +200,12 @@ impl Restore {
         let Some(mut work) = self.resumable_work(data)? else {
             staging.discard().await?;
             let work = StagedWork { tablespaces: locations, ..StagedWork::default() };
-            return staging.begin(self.active_for(2 * ACTIVITY_INTERVAL, work));
+            return staging.begin(self.active_for(COPY_AHEAD, work));
         };
         // This attempt may remove the links to tablespaces that an earlier one has created.
         work.tablespaces.extend(staging::tablespaces_of(data, &work)?);
         work.tablespaces.extend(locations);
-        let work = self.active_for(2 * ACTIVITY_INTERVAL, work);
+        let work = self.active_for(COPY_AHEAD, work);
         staging.record(work.clone())?;
         volatile::remove_file(&staging.path().join("postmaster.pid"))?;
         Ok(work)
@@ -237,11 +232,28 @@ impl Restore {
         }
     }
 
-    async fn stay_active(&self, staging: &Staging, work: &StagedWork) -> io::Result<Infallible> {
-        loop {
-            sleep(ACTIVITY_INTERVAL).await;
-            staging.record(self.active_for(2 * ACTIVITY_INTERVAL, work.clone()))?;
-        }
+    /// Runs a step that may change tablespaces, and records until when it has done so.
+    async fn while_active<T>(
+        &self,
+        (staging, work): (&Staging, &StagedWork),
+        ahead: Duration,
+        step: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let record = |span| staging.record(self.active_for(span, work.clone()));
+        let keep_recording = async {
+            loop {
+                sleep(ACTIVITY_INTERVAL).await;
+                if let Err(why) = record(ahead) {
+                    return why;
+                }
+            }
+        };
+        let result = tokio::select! {
+            result = step => result,
+            why = keep_recording => Err(why.into()),
+        };
+        let recorded = record(Duration::ZERO);
+        result.and_then(|value| Ok(recorded.map(|()| value)?))
     }
 
     /// Returns the summary, and the state of the recovered directory.
@@ -249,12 +261,13 @@ impl Restore {
         &self,
         data: &Path,
         staged: &PostgresInstance,
-        work: &StagedWork,
+        (staging, work): (&Staging, &StagedWork),
         report: impl Fn(&str),
     ) -> Result<(String, DirectoryState)> {
         let mut repository = Repository::new(staged, &self.request.settings, self.stanza())?;
         repository.patience = Patience::Long;
-        let label = self.copy(&repository, staged, work.wal_directory.as_deref(), &report).await?;
+        let copy = self.copy(&repository, staged, work.wal_directory.as_deref(), &report);
+        let label = self.while_active((staging, work), COPY_AHEAD, copy).await?;
         // Read these first, because their file may be reverted.
         let mut settings = RecoverySettings::read(staged);
         settings.set("restore_command", self.restore_command(settings.get("restore_command")));
@@ -265,8 +278,8 @@ impl Restore {
         // List the archive before the recovery, because a running cluster keeps adding to it.
         let newest = newest_wal_file(&repository, chosen_timeline(staged, &settings).await?).await;
         let log_position = server_log::length(staged);
-        let recovered =
-            recover(staged, self.request.purpose, &settings, log_position, &report).await?;
+        let recovery = recover(staged, self.request.purpose, &settings, log_position, &report);
+        let recovered = self.while_active((staging, work), Duration::ZERO, recovery).await?;
         if self.request.purpose == Purpose::NewCluster
             && !settings.has_target()
             && let Err(why) = newest.and_then(|newest| check_end(&recovered, newest.as_deref()))
