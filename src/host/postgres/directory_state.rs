@@ -156,7 +156,7 @@ impl DirectoryState {
         Some(Unusable::Damaged(why))
     }
 
-    /// Whether the directory has enough WAL to become consistent by itself, and every commit.
+    /// Whether local WAL is sufficient to reach a consistent state, and no commit is missing.
     pub(super) fn is_complete(&self) -> bool {
         *self != Self::NeedsWal && !self.may_lack_commits()
     }

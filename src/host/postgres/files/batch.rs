@@ -79,7 +79,7 @@ impl Batch {
     fn begin(&mut self, what: &str, path: &Path) -> io::Result<()> {
         self.changes += 1;
         self.directories.insert(parent_of(path).into());
-        // The changes in a batch are alike, so ever fewer of them count as steps.
+        // The changes in a batch are alike, so only the 1st, 2nd, 4th and so on count as steps.
         if self.changes.is_power_of_two() { step(what, path) } else { Ok(()) }
     }
 

@@ -40,7 +40,7 @@ pub(super) struct CommitFlow {
     pub(super) blocked: Option<(CommitBlocker, Moment)>,
     /// The LSN up to which WAL is flushed and confirmed by enough standbys.
     confirmed: Lsn,
-    /// The synchronous standbys by which that LSN was calculated.
+    /// The set of synchronous standbys that this LSN is based on.
     confirmed_by: SyncStandbys,
     /// When that LSN was last seen to advance.
     pub(super) confirmed_at: Moment,
@@ -57,7 +57,7 @@ impl CommitFlow {
         let confirmed = confirmed_lsn(report, control);
         let closed = why_closed(report, control).filter(|_| runs);
         self.closed_at = closed.and(self.closed_at.or(flushed));
-        // Other standbys give another LSN, even if none of them has received anything.
+        // A different set of standbys can yield a different LSN without any new confirmation.
         let is_comparable = self.confirmed_by == report.sync;
         self.confirmed_by.clone_from(&report.sync);
         // A closed primary may be waiting for the standbys to confirm the WAL that it recovered.

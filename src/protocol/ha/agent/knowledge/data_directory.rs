@@ -14,7 +14,7 @@ const CONDEMNED_FOR: Duration = Duration::from_mins(1);
 /// After this many failures, we give up on the directory. The backoff between them outlasts a
 /// restart of the rewind's source.
 const FAILURES_MAX: u32 = 6;
-/// A failure that is known to recur is given only one more try.
+/// The limit if the latest failure is known to recur. Earlier failures of either kind count.
 const PERMANENT_FAILURES_MAX: u32 = 2;
 
 /// The evidence that only a base backup can help. Failures count only while the disks are healthy.
