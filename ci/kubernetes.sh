@@ -99,8 +99,8 @@ create_volumes() {
         "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
         "volumeBindingMode": "WaitForFirstConsumer"}'
     for node in 1 2 3; do
-        for volume in {1..12}; do
-            ssh "root@10.0.0.$node" "mkdir -p /var/lib/docker/disks/$volume/lost+found"
+        ssh "root@10.0.0.$node" 'mkdir -p /var/lib/docker/disks/{1..16}/lost+found'
+        for volume in {1..16}; do
             cat <<END
 {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "db$node-$volume"},
  "spec": {"storageClassName": "local", "capacity": {"storage": "20Gi"}, "accessModes": ["ReadWriteOnce"],
@@ -131,3 +131,33 @@ kill_member() {
     ssh "root@$node" "ctr -n k8s.io task kill --all --signal KILL $(kubectl get pod "$1" \
         --output 'jsonpath={.status.containerStatuses[0].containerID}' | cut -d / -f 3)"
 }
+
+# start_client NAME HOST [NODE]: a pod that logs in as `app` and inserts a row, again and again. For each attempt, it logs
+# the row and either `ok` or the error. If HOST is localhost, the pod has a router as a sidecar.
+start_client() {
+    local script='while true; do
+        row=$(date +%s%3N)
+        if error=$(psql -XAtq -c "insert into attempts values ($row)" 2>&1); then echo "$row ok"; else echo "$row" $error; fi
+        sleep 0.5
+    done'
+    jq --null-input --arg name "$1" --arg host "$2" --arg node "${3:-}" --arg image "$image" --arg script "$script" '
+        {image: $image, imagePullPolicy: "IfNotPresent", resources: {requests: {cpu: "10m", memory: "32Mi"}},
+         securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: ["ALL"]}}} as $container
+        | {apiVersion: "v1", kind: "Pod", metadata: {name: $name}, spec: {
+            nodeName: $node, terminationGracePeriodSeconds: 1,
+            securityContext: {runAsNonRoot: true, seccompProfile: {type: "RuntimeDefault"}},
+            volumes: [{name: "ca", configMap: {name: "db-ca"}}],
+            initContainers: [select($host == "localhost") | $container + {name: "router", restartPolicy: "Always",
+                command: ["pg_replica", "router", "--members=db-0,db-1", "--ca=/run/ca/ca.crt", "--metrics=0.0.0.0:8009"],
+                startupProbe: {tcpSocket: {port: 8009}, periodSeconds: 1, failureThreshold: 30},
+                volumeMounts: [{name: "ca", mountPath: "/run/ca"}]}],
+            containers: [$container + {name: "client", command: ["bash", "-c", $script], env: [
+                {name: "PGHOST", value: $host}, {name: "PGUSER", value: "app"},
+                {name: "PGCONNECT_TIMEOUT", value: (if $host == "localhost" then "30" else "2" end)},
+                {name: "PGPASSWORD", valueFrom: {secretKeyRef: {name: "app", key: "password"}}}]}]}}' |
+        kubectl create --filename - >/dev/null
+    wait_for "$1 writes" client_writes "$1"
+}
+
+client_log() { kubectl logs "$1" --container client "${@:2}"; }
+client_writes() { [[ $(client_log "$1" --since 2s) == *" ok"* ]]; }

@@ -16,7 +16,9 @@ start_s3() {
         -keyout "$work/s3/key" -out "$work/s3/ca.crt" 2>/dev/null
     echo '{"identities": [{"name": "test", "credentials": [{"accessKey": "KEY", "secretKey": "SECRET"}],
         "actions": ["Admin", "Read", "Write", "List"]}]}' >"$work/s3.json"
-    "$weed" server -ip 10.0.0.254 -dir "$work/s3-data" -volume.max 100 -s3 -s3.port.https 443 -s3.config "$work/s3.json" \
+    # Its parts talk through sockets in /tmp, which another test's server would take over.
+    unshare --mount sh -c 'mount -t tmpfs tmpfs /tmp && exec "$@"' - \
+        "$weed" server -ip 10.0.0.254 -dir "$work/s3-data" -volume.max 100 -s3 -s3.port.https 443 -s3.config "$work/s3.json" \
         -s3.cert.file "$work/s3/ca.crt" -s3.key.file "$work/s3/key" >"$work/s3.log" 2>&1 &
     wait_for "S3 has a bucket" curl --fail --noproxy '*' --request POST http://10.0.0.254:8888/buckets/backups/
 }

@@ -4,12 +4,21 @@
 image: ""
 imagePullSecrets: []
 
-# Number of members: 3, 5 or 7. You can increase it later.
-members: 3
-# Set to true to allow reducing `members`. Remove the highest-numbered members from the cluster first.
-membersWereRemoved: false
+# Secret with the keys `cluster` (from `openssl rand -hex 32`) and `password` (for the postgres superuser). The members
+# derive their certificates from `cluster`. Required: the chart never creates or changes this Secret.
+existingSecret: ""
 
-# Cluster-wide settings. Every `helm upgrade` applies them, overwriting any manual changes.
+# Number of database servers: 3, 5 or 7, or 2, 4 or 6 with a witness. You can change it later.
+members: 3
+# A witness votes, but stores no data. With two servers, you probably also want allowSingleCopy.
+witness:
+  enabled: false
+  resources:
+    requests:
+      cpu: 100m
+      memory: 64Mi
+
+# Cluster-wide settings. Whenever a value changes, the reconciler applies them, overwriting any manual changes.
 #
 # With quorum-sync, a failover loses no commits. With async, commits are faster, but a failover may lose the most recent
 # ones.
@@ -47,24 +56,52 @@ resources:
 spread:
   nodes: required
   zones: preferred
+
+# These apply to all of the chart's pods.
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
 
-# Secret with the keys `cluster` (from `openssl rand -hex 32`) and `password` (for the postgres superuser). The members
-# derive their certificates from `cluster`. If empty, the chart creates a Secret named after the release.
-existingSecret: ""
+# The database servers' service account. It needs no permissions in Kubernetes, but can give access to S3.
+serviceAccount:
+  create: true
+  # Defaults to the name of the release.
+  name: ""
+  annotations: {}
+
+# Additions to the database servers' pods, in Kubernetes syntax. The mounts are for the `postgres` container.
+extraVolumes: []
+extraVolumeMounts: []
+initContainers: []
+sidecars: []
+
 # Secret with tls.crt, tls.key and ca.crt. PostgreSQL presents this certificate to clients instead of the member's own.
 serverCertificateSecret: ""
 
 # Additional environment variables for the members, such as POSTGRES_DB.
 env: {}
 
-# The routers run behind a Service named after the release. With 0 replicas, that Service is not created.
+# The routers run behind the Service. A client keeps working after the loss of another node if its own node has a router.
 router:
-  replicas: 2
+  replicas: 3
   resources:
     requests:
       cpu: 100m
+      memory: 32Mi
+
+# The Service is named after the release. To reach it from outside, also add an ipBlock to networkPolicy.clients.
+service:
+  type: ClusterIP
+  annotations: {}
+  loadBalancerSourceRanges: []
+
+# The pod that applies these values to the cluster.
+reconciler:
+  resources:
+    requests:
+      cpu: 10m
       memory: 32Mi
 
 networkPolicy:
@@ -87,13 +124,14 @@ backupSecret: ""
 # A PersistentVolumeClaim with the access mode ReadWriteMany, for `repository: /var/lib/pgbackrest`.
 backupClaim: ""
 
-# A new cluster can be restored from the repository in `backup`.
+# A new cluster can be restored from the repository in `backup`. See docs/tasks/restore.md.
 restore:
-  # `latest`, or a time such as "2026-12-24 03:00+01". Use `none` to create an empty cluster even though the repository
-  # has backups.
+  # `latest`, or a time such as "2026-12-24 03:00+01".
   time: ""
   # The stanza to restore, if the repository has backups of several clusters.
   stanza: ""
+  # A cluster is created, empty or from a backup, only if every newer stanza with backups is listed here.
+  ignoreStanzas: []
   # Set to true if the restored cluster should not take backups of its own.
   noBackups: false
   # Other options for `pg_replica restore`, such as "--target-timeline 3 -- --process-max=8".

@@ -20,13 +20,15 @@ use pg_replica_host::postgres::{Purpose, adopt, leave_until_copied};
 use pg_replica_node::env::Clock;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_node::net::{Certificates, client_config_for_any_member};
+use pg_replica_protocol::control::MemberKind;
 use pg_replica_protocol::ids::{NodeId, SystemId};
 use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio_rustls::TlsConnector;
 
 use crate::config::{
-    API_PORT, ConfigArgs, ConfigFile, LogConfig, MemberConfig, Overrides, load, read, read_secret,
+    API_PORT, ConfigArgs, ConfigFile, LogConfig, MemberConfig, Overrides, PostgresConfig, load,
+    read, read_secret,
 };
 use crate::error::{CliError, start_runtime};
 use crate::screen::print_line;
@@ -34,8 +36,14 @@ use crate::screen::restore::restore_text;
 use crate::service;
 use crate::service::restored::{self, BackupChoice};
 
+use super::restore::with_hint;
+
 /// The fixed cluster name used in plugin mode and in containers.
 pub(super) const CLUSTER: &str = "main";
+/// The configuration file, in the directory next to the data directory.
+pub(super) const CONFIG_FILE: &str = "pg_replica.toml";
+/// The `state_dir`, in that directory.
+pub(super) const STATE_DIRECTORY: &str = "state";
 /// How often the other members are polled for the cluster's system identifier.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -87,7 +95,7 @@ pub(crate) struct BecomeMemberArgs {
 
 /// Additional options for a member running in a container.
 pub(super) struct InContainer {
-    /// Container-specific configuration keys.
+    /// Container-specific configuration keys, including the members.
     pub(super) config: Box<ConfigFile>,
     /// The member number to use when joining a running cluster.
     pub(super) joins_as: Option<u64>,
@@ -101,7 +109,7 @@ impl BecomeMemberArgs {
             *host = host.trim().to_owned();
         }
         let state = sibling(&self.data_dir, "pg_replica");
-        let file = state.join("pg_replica.toml");
+        let file = state.join(CONFIG_FILE);
         if !file.exists() {
             service::install_log(LogConfig::default());
             self.create_member(&state, &file)?;
@@ -182,21 +190,19 @@ impl BecomeMemberArgs {
         };
         config.cluster = CLUSTER.into();
         config.member = NodeId(self.joins_as().unwrap_or(self.member));
-        config.state_dir = state.join("state");
+        config.state_dir = state.join(STATE_DIRECTORY);
         config.join = self.joins_as().is_some();
         config.adopt = adopt;
         config.wait_for_first_standby = adopt.is_some() && self.in_container.is_some();
-        let (hosts, mode) = match self.in_container {
-            Some(_) => ("CLUSTER_MEMBERS", "CLUSTER_MODE"),
-            None => ("pg_replica.peers", "--mode"),
-        };
-        let all = || self.peers.iter().map(String::as_str).zip(1..).collect();
-        let own = |number| vec![(self.own_host(), number)];
-        for (host, number) in self.joins_as().map_or_else(all, own) {
-            let member = MemberConfig::on_host(host, self.raft_port, self.port);
-            let wrong = |why| anyhow!("{hosts}: {why}; list only host names or IP addresses");
-            config.members.insert(NodeId(number), member.map_err(wrong)?);
+        if self.in_container.is_none() {
+            for (host, number) in self.peers.iter().zip(1..) {
+                let member = MemberConfig::on_host(host, self.raft_port, self.port);
+                let wrong =
+                    |why| anyhow!("pg_replica.peers: {why}; list only host names or IP addresses");
+                config.members.insert(NodeId(number), member.map_err(wrong)?);
+            }
         }
+        let mode = if self.in_container.is_some() { "CLUSTER_MODE" } else { "--mode" };
         // In a container, the secret comes from the environment and is not stored on the volume.
         config.tls.secret_file = self.in_container.is_none().then(|| (&self.secret_file).into());
         let listen = self.listen.iter().map(String::as_str).chain([self.own_host()]);
@@ -206,6 +212,9 @@ impl BecomeMemberArgs {
         config.postgres.data_dir = Some(self.data_dir.clone());
         // Containers do not pin `bin_dir`, because a later image may ship a different version.
         config.postgres.bin_dir = self.in_container.is_none().then(|| self.bin_dir.clone());
+        if config.members[&config.member].kind == MemberKind::Witness {
+            config.postgres = PostgresConfig::default();
+        }
         config.settings.mode = self.mode.parse().map_err(|why| anyhow!("{mode}: {why}"))?;
         config.settings.allow_single_copy = self.allow_single_copy;
         config.settings.timing.failover_timeout_ms = self.failover_timeout_ms;
@@ -221,13 +230,17 @@ impl BecomeMemberArgs {
     /// this member or on another one.
     async fn find_database(&self, file: &Path) -> Result<SystemId, CliError> {
         let loaded = load(Some(file), &Overrides::default())?;
-        let mut instance = loaded.postgres_instance()?.expect("this member is not a witness");
+        let Some(mut instance) = loaded.postgres_instance()? else {
+            return self.wait_for_database(&loaded.credentials.tls.member).await;
+        };
         if let Some(choice) = self.in_container.as_ref().and_then(|it| it.restores.as_ref()) {
             let config = &loaded.config;
-            let mut prepared = choice.prepare(config, &instance, Purpose::NewCluster).await?;
+            let prepared = choice.prepare(config, &instance, Purpose::NewCluster).await;
+            let mut prepared = prepared.map_err(with_hint)?;
             restored::grant_admin(config, &mut prepared.restore.saved.cluster);
             print_line(&restore_text(&prepared));
-            print_line(&restored::for_new_cluster(&prepared.restore, config, &mut instance).await?);
+            let summary = restored::for_new_cluster(&prepared.restore, config, &mut instance).await;
+            print_line(&summary.map_err(with_hint)?);
         }
         if self.bootstrap {
             let adopted = adopt(&instance, Some(&self.config_dir), false).await?;
@@ -238,7 +251,12 @@ impl BecomeMemberArgs {
             return Ok(adopted.system_id);
         }
         leave_until_copied(&instance).await?;
-        let connector = connector(&instance.tls.member)?;
+        self.wait_for_database(&instance.tls.member).await
+    }
+
+    /// Polls the other members until one of them has a database.
+    async fn wait_for_database(&self, own: &Certificates) -> Result<SystemId, CliError> {
+        let connector = connector(own)?;
         let others: Vec<&str> =
             self.peers.iter().map(String::as_str).filter(|host| *host != self.own_host()).collect();
         let advice = match self.in_container {
@@ -338,10 +356,13 @@ mod tests {
     #[test]
     fn the_variables_and_options_of_a_container_become_a_configuration_file() {
         let options = ["-c", "work_mem=8MB", "--auto_explain.log_format=a'\"=b"].map(Into::into);
-        let mut config = container_keys(&options, Some(Path::new("/wal"))).unwrap();
-        config.members.insert(NodeId(1), MemberConfig::on_host("db1", 7401, 5433).unwrap());
-        let container = |joins_as| {
-            Some(InContainer { config: config.clone().into(), joins_as, restores: None })
+        let container = |joins_as, members: &[(u64, &str)]| {
+            let mut config = container_keys(&options, Some(Path::new("/wal"))).unwrap();
+            for (number, host) in members {
+                let member = MemberConfig::on_host(host, 7401, 5433).unwrap();
+                config.members.insert(NodeId(*number), member);
+            }
+            Some(InContainer { config: config.into(), joins_as, restores: None })
         };
         let own = r#"
             peers.listen = "0.0.0.0:7400"
@@ -351,12 +372,14 @@ mod tests {
             postgres.parameters = { work_mem = "8MB", auto_explain.log_format = "a'\"=b" }
         "#;
         let initial = format!("{own}{INITIAL_MEMBER}wait_for_first_standby = true");
-        assert_eq!(written(container(None), Some(SystemId(u64::MAX))), parse(SHARED, &initial));
+        let first_start = container(None, &[(1, "db1"), (2, "db2"), (3, "fd00::3")]);
+        assert_eq!(written(first_start, Some(SystemId(u64::MAX))), parse(SHARED, &initial));
         let joining = format!(
             "{own}member = 5\njoin = true\n\
              members.1 = {{ peers = 'db1:7401', postgres = 'db1:5433' }}\n\
              members.5 = {{ peers = 'db2:7401', postgres = 'db2:5433' }}"
         );
-        assert_eq!(written(container(Some(5)), None), parse(SHARED, &joining));
+        let replacement = container(Some(5), &[(1, "db1"), (5, "db2")]);
+        assert_eq!(written(replacement, None), parse(SHARED, &joining));
     }
 }

@@ -25,6 +25,7 @@ use pg_replica_node::http::{self, HttpRequest};
 use pg_replica_node::net::Certificates;
 use pg_replica_node::sockets::Tcp;
 use pg_replica_protocol::certificate_names::{admin_name, member_name};
+use pg_replica_protocol::health::Platform;
 use pg_replica_protocol::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -32,12 +33,13 @@ use tokio::runtime::Builder;
 use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
 
-use crate::config::{API_PORT, MemberConfig, PEERS_PORT, POSTGRES_PORT};
+use crate::config::{API_PORT, MemberConfig};
 use crate::error::start_runtime;
 use crate::replacement::{host_before, is_alive};
 
 use super::become_member::{CLUSTER, connector};
-use super::{CliError, LocalServer, database, failed, log};
+use super::hosts::{Hosts, OwnHosts};
+use super::{CliError, LocalServer, database, failed, log, platform};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -77,13 +79,6 @@ enum ProbeResponse {
     Waiting { volume: Volume },
 }
 
-/// The hosts listed in `CLUSTER_MEMBERS`.
-pub(super) struct Hosts {
-    pub(super) all: Vec<String>,
-    /// This container's one-based position in the list.
-    pub(super) position: u64,
-}
-
 impl Volume {
     pub(super) fn of(server: &LocalServer) -> Result<Self, CliError> {
         if database::is_missing(server) {
@@ -104,37 +99,38 @@ impl Volume {
     }
 }
 
-impl Hosts {
-    pub(super) fn own(&self) -> &str {
-        let own = self.all.iter().zip(1..).find(|(_, position)| *position == self.position);
-        own.map_or("", |(host, _)| host)
-    }
+/// Fetches the status from the Raft leader. Returns `None` if no leader responds.
+pub(super) async fn ask_leader(
+    hosts: impl Iterator<Item = &str>,
+    tls: &TlsConnector,
+) -> Option<Status> {
+    status_of_leader(&probe(hosts, tls).await).cloned()
+}
 
-    pub(super) fn others(&self) -> impl Iterator<Item = &str> {
-        self.all.iter().map(String::as_str).filter(|host| *host != self.own())
-    }
+/// The members of a new cluster, numbered in the order of the list.
+pub(super) fn initial_members(hosts: &Hosts) -> Result<BTreeMap<NodeId, MemberConfig>, CliError> {
+    let member = |(host, number): (&String, u64)| Ok((NodeId(number), hosts.member(host)?));
+    let members: anyhow::Result<_> = hosts.all.iter().zip(1..).map(member).collect();
+    members.map_err(|why| {
+        CliError::usage(format!("CLUSTER_MEMBERS: {why}; list only host names or IP addresses"))
+    })
+}
 
-    /// Fetches the status from the Raft leader. Returns `None` if no leader responds.
-    pub(super) async fn status_of_leader(&self, tls: &TlsConnector) -> Option<Status> {
-        status_of_leader(&probe(self.all.iter().map(String::as_str), tls).await).cloned()
-    }
-
-    /// Picks an unused member number. Each host draws from a separate sequence. For example, the
-    /// second of three hosts uses 2, 5, 8 and so on. Containers that join concurrently therefore
-    /// never pick the same number.
-    fn next_number(&self, status: &Status) -> u64 {
-        let step = self.all.len() as u64;
-        self.position + status.next_number.saturating_sub(self.position).next_multiple_of(step)
-    }
+/// Picks an unused member number. Each host draws from a separate sequence. For example, the second
+/// of three hosts uses 2, 5, 8 and so on. Containers that join concurrently therefore never pick
+/// the same number.
+fn next_number(hosts: &OwnHosts, status: &Status) -> u64 {
+    let step = hosts.all.len() as u64;
+    hosts.position + status.next_number.saturating_sub(hosts.position).next_multiple_of(step)
 }
 
 /// Probes the other containers until it is clear how this container should start. There is no
-/// timeout.
+/// timeout. Also returns the restore that the others have recorded, if any.
 pub(super) fn discover(
-    hosts: &Hosts,
+    hosts: &OwnHosts,
     own: Volume,
     secret: &SharedSecret,
-) -> Result<FirstStart, CliError> {
+) -> Result<(FirstStart, Option<String>), CliError> {
     let as_server = issue(secret, &member_name(NodeId(hosts.position), CLUSTER))?;
     let tls = connector(&admin_certificates(secret)?)?;
     start_runtime(Builder::new_current_thread())?.block_on(async {
@@ -148,8 +144,10 @@ pub(super) fn discover(
         drop(tokio::spawn(http::serve::<Tcp>(listener, router, Some(as_server))));
         let mut last_logged = String::new();
         loop {
-            match decide(hosts, own, &probe(hosts.others(), &tls).await) {
-                Ok(start) => return Ok(start),
+            let responses = probe(hosts.others(), &tls).await;
+            let origin = statuses(&responses).find_map(|status| status.restored_from.clone());
+            match decide(hosts, own, &responses) {
+                Ok(start) => return Ok((start, origin)),
                 Err(why) if why.to_string() == last_logged => {}
                 Err(why) => {
                     log(&format!("waiting: {why}"));
@@ -187,7 +185,7 @@ async fn probe(
 /// Decides how to start. If it is too early to tell, the error explains what the container is
 /// waiting for.
 fn decide(
-    hosts: &Hosts,
+    hosts: &OwnHosts,
     own: Volume,
     responses: &[Option<ProbeResponse>],
 ) -> anyhow::Result<FirstStart> {
@@ -249,13 +247,16 @@ fn decide(
     Ok(FirstStart::FirstPrimary)
 }
 
-/// Only the Raft leader's status is guaranteed to reflect every member number used so far.
-fn status_of_leader(responses: &[Option<ProbeResponse>]) -> Option<&Status> {
-    let statuses = responses.iter().flatten().filter_map(|response| match response {
+fn statuses(responses: &[Option<ProbeResponse>]) -> impl Iterator<Item = &Status> {
+    responses.iter().flatten().filter_map(|response| match response {
         ProbeResponse::Node(status) => Some(&**status),
         ProbeResponse::Waiting { .. } => None,
-    });
-    let leaders = statuses.filter(|status| status.raft_leader.as_ref() == Some(&status.member));
+    })
+}
+
+/// Only the Raft leader's status is guaranteed to reflect every member number used so far.
+fn status_of_leader(responses: &[Option<ProbeResponse>]) -> Option<&Status> {
+    let leaders = statuses(responses).filter(|it| it.raft_leader.as_ref() == Some(&it.member));
     leaders.max_by_key(|status| status.raft_term)
 }
 
@@ -264,15 +265,17 @@ fn is_first(status: &Status) -> bool {
     status.member == status.member("n1").map_or("n1", |member| &member.member)
 }
 
-fn join(hosts: &Hosts, status: &Status) -> anyhow::Result<FirstStart> {
+fn join(hosts: &OwnHosts, status: &Status) -> anyhow::Result<FirstStart> {
     let is_at = |member: &MemberStatus, host: &str| host_before(member).eq_ignore_ascii_case(host);
     let own: Vec<_> = status.members.iter().filter(|it| is_at(it, hosts.own())).collect();
     if let Some(alive) = own.iter().find(|member| is_alive(member)) {
         bail!("another container is running as {} at {}", alive.member, alive.address);
     }
-    // Without this check, a misspelled host name would add a member instead of replacing one.
+    // Without this check, a misspelled host name would add a member instead of replacing one. The
+    // Helm chart generates its list, and may trade a server for a witness in one step.
+    let may_be_misspelled = own.is_empty() && platform() != Platform::Kubernetes;
     let is_listed = |member: &&MemberStatus| hosts.all.iter().any(|host| is_at(member, host));
-    if let Some(other) = status.members.iter().find(|it| own.is_empty() && !is_listed(it)) {
+    if let Some(other) = status.members.iter().find(|it| may_be_misspelled && !is_listed(it)) {
         bail!(
             "the running cluster has no member at {}; before this host can be added, \
              CLUSTER_MEMBERS must also list {}",
@@ -282,18 +285,23 @@ fn join(hosts: &Hosts, status: &Status) -> anyhow::Result<FirstStart> {
     }
     let present = hosts.others().filter_map(|host| {
         let member = status.members.iter().rfind(|it| is_at(it, host))?;
-        Some((member.number, MemberConfig::on_host(host, PEERS_PORT, POSTGRES_PORT).ok()?))
+        Some((member.number, hosts.member(host).ok()?))
     });
-    Ok(FirstStart::Joins(hosts.next_number(status), present.collect()))
+    Ok(FirstStart::Joins(next_number(hosts, status), present.collect()))
 }
 
 #[cfg(test)]
 mod tests {
+    use itertools::Itertools;
+
+    use super::super::environment::Environment;
     use super::Volume::{Empty, OfCluster, Primary, Replica};
     use super::*;
 
-    fn hosts(position: u64, count: u64) -> Hosts {
-        Hosts { all: (1..=count).map(|number| format!("db{number}")).collect(), position }
+    fn hosts(position: u64, count: u64) -> OwnHosts {
+        let all = (1..=count).map(|number| format!("db{number}")).join(",");
+        let hosts = Hosts::read(&Environment::with(&[("CLUSTER_MEMBERS", &all)])).unwrap();
+        OwnHosts { hosts, position }
     }
 
     fn waiting(volume: Volume) -> Option<ProbeResponse> {
@@ -378,7 +386,7 @@ mod tests {
         let mut seven = hosts(7, 7);
         let responses = [node(1, 1, Some(1), 6)];
         assert!(matches!(decide(&seven, Empty, &responses), Ok(FirstStart::Joins(7, _))));
-        seven.all[2] = "typo".into();
+        seven.hosts.all[2] = "typo".into();
         assert!(
             decide(&seven, Empty, &responses)
                 .unwrap_err()

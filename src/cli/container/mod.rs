@@ -10,8 +10,11 @@ mod cluster;
 mod database;
 mod environment;
 mod first_start;
+mod hosts;
 mod native;
+mod reconcile;
 mod replacement;
+mod restore;
 mod supervisor;
 
 use std::ffi::OsString;
@@ -25,6 +28,7 @@ use clap::Args;
 use pg_replica_host::account::{Account, SECRET_VARIABLES, hide_memory};
 use pg_replica_host::postgres::Installation;
 use pg_replica_node::http::HttpRequest;
+use pg_replica_protocol::health::Platform;
 use rustix::process::geteuid;
 use serde_json::Value;
 use tokio::runtime::Builder;
@@ -75,6 +79,10 @@ pub(crate) struct ContainerArgs {
     /// Print the CA certificate that routers and clients need. It is derived from CLUSTER_SECRET.
     #[arg(long, group = "action")]
     print_ca: bool,
+    /// Apply the settings in this file, remove the members that CLUSTER_MEMBERS no longer lists,
+    /// and serve a readiness probe on port 8008. The Helm chart runs this in a pod of its own.
+    #[arg(long, group = "action", value_name = "FILE")]
+    reconcile: Option<PathBuf>,
     /// `postgres` followed by server options, or a different command to run instead.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -85,11 +93,11 @@ Environment variables (append _FILE to a name to read the value from a file):
   POSTGRES_PASSWORD, POSTGRES_USER, POSTGRES_DB, POSTGRES_INITDB_ARGS, POSTGRES_HOST_AUTH_METHOD,
   POSTGRES_INITDB_WALDIR, PGDATA
                   as in the official PostgreSQL image
-  CLUSTER_MEMBERS, CLUSTER_SECRET, CLUSTER_MEMBER, CLUSTER_MODE, CLUSTER_ALLOW_SINGLE_COPY,
-  CLUSTER_FAILOVER_TIMEOUT_MS
+  CLUSTER_MEMBERS, CLUSTER_SECRET, CLUSTER_MEMBER, CLUSTER_WITNESS, CLUSTER_MODE,
+  CLUSTER_ALLOW_SINGLE_COPY, CLUSTER_FAILOVER_TIMEOUT_MS
                   a cluster with automatic failover
   CLUSTER_RESTORE, CLUSTER_RESTORE_FROM, CLUSTER_RESTORE_STANZA, CLUSTER_RESTORE_NO_BACKUPS,
-  CLUSTER_RESTORE_OPTIONS
+  CLUSTER_RESTORE_IGNORE_STANZAS, CLUSTER_RESTORE_OPTIONS
                   a new cluster restored from a backup
   HA_MODE=native, REPLICATION_ROLE, PRIMARY_HOST, PRIMARY_PORT, REPLICATION_USER,
   REPLICATION_PASSWORD
@@ -146,6 +154,10 @@ impl ContainerArgs {
             print(&String::from_utf8_lossy(&authority.text));
             return Ok(());
         }
+        if let Some(file) = &self.reconcile {
+            hide_memory();
+            return reconcile::run(file, &environment);
+        }
         let serves = !(self.promote || self.stop || self.start || self.is_ready);
         if geteuid().is_root() || (serves && std::env::var_os(SUPERVISED).is_none()) {
             let command = child_command(&data, wal_parent.as_deref())?;
@@ -177,6 +189,19 @@ impl ContainerArgs {
         protected.map_err(failed(&format!("could not run chmod 700 {}", server.data.display())))?;
         database::check_volumes(&server)?;
         start(&server, &environment)
+    }
+}
+
+/// What has started this process.
+pub(crate) fn platform() -> Platform {
+    let is_set = |name| std::env::var_os(name).is_some();
+    let runs_in_image = is_set(SUPERVISED) || is_set("CLUSTER_MEMBERS");
+    if !runs_in_image {
+        Platform::Systemd
+    } else if is_set("KUBERNETES_SERVICE_HOST") {
+        Platform::Kubernetes
+    } else {
+        Platform::Docker
     }
 }
 

@@ -89,6 +89,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let board = StatusBoard::new(config.member, &*config.cluster, OsClock.now());
     let board = board.with_api_address(config.api_urls().swap_remove(0));
     let board = Arc::new(board.with_start(UnixTime(OsClock.wall_ms())));
+    note_deployment(config, &board)?;
     logging::use_names(board.clone(), config.names());
     let backend = ClusterClient::new(board.clone(), network.clone(), OsClock, OsEntropy);
     let host = postgres.clone().map(|it| Arc::new(ThisHost(it)) as Arc<dyn DatabaseHost>);
@@ -195,6 +196,14 @@ fn serve_sql_functions(
         instance.listen_for_sql_functions().map_err(path_error(instance.socket_directory()))?;
     let router = api::router(board, backend, Access::ForDatabase);
     drop(tokio::spawn(http::serve::<Local>(listener, router, None)));
+    Ok(())
+}
+
+/// Publishes where this member runs, and which restore created its cluster.
+fn note_deployment(config: &Config, board: &StatusBoard) -> anyhow::Result<()> {
+    let restored_from = restored::origin(&config.state_dir)?;
+    board.note(|host| host.restored_from = restored_from);
+    board.note(|host| host.platform = crate::container::platform());
     Ok(())
 }
 

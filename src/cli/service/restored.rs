@@ -3,12 +3,12 @@
 //! cluster.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use anyhow::{Context, Result, bail, ensure};
 use itertools::Itertools;
-use pg_replica_host::postgres::files::{make_directory, replace_file};
+use pg_replica_host::postgres::files::{make_directory, remove_file, replace_file};
 use pg_replica_host::postgres::{
     AccessSource, PostgresInstance, Purpose, Restore, RestoreRequest, SavedCluster, SavedState,
     StanzaSummary, backups_of, is_unused,
@@ -25,6 +25,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{Config, read_settings_file};
 use crate::screen::print_line;
+
+/// The file in the state directory that names the restore which created a cluster of containers.
+const ORIGIN_FILE: &str = "restored_from";
+/// The file in the state directory that holds the [`RestoreRecord`].
+const RECORD_FILE: &str = "restored.json";
 
 /// What to restore.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -58,6 +63,13 @@ pub(crate) struct BackupChoice {
     /// The stanza to restore, if the repository has several.
     #[arg(long, value_name = "NAME", requires = "from")]
     pub(crate) stanza: Option<String>,
+    /// Refuse if a cluster with the same name has backups in a later stanza. Use this wherever the
+    /// restore could run again unattended.
+    #[arg(long, requires = "from")]
+    pub(crate) only_if_newest: bool,
+    /// Stanzas that --only-if-newest and --list disregard, separated by commas.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "from")]
+    pub(crate) ignore_stanzas: Vec<String>,
     /// Restore the access rules from this stanza. By default, the cluster's latest saved rules are
     /// restored. If those rules might be out of date, no rules are restored.
     #[arg(long, value_name = "STANZA", requires = "from")]
@@ -108,7 +120,7 @@ impl BackupChoice {
     }
 
     /// Interprets `--from` as either a settings file or a repository location.
-    fn settings(&self) -> Result<Settings> {
+    pub(crate) fn settings(&self) -> Result<Settings> {
         let from = self.from.clone().unwrap_or_default();
         if Path::new(&from).is_file() {
             let file = read_settings_file(from.as_ref())?;
@@ -117,14 +129,33 @@ impl BackupChoice {
         Ok(Settings { backup: [("repository".into(), from)].into(), ..Settings::default() })
     }
 
-    /// Whether `--from` names a repository, rather than a settings file without one.
-    pub(crate) fn has_repository(&self) -> Result<bool> {
-        Ok(self.settings()?.backup.contains_key("repository"))
-    }
-
     /// Describes the backups of clusters with this name; see [`backups_of`].
     pub(crate) async fn existing(&self, cluster: &str) -> Result<Option<Vec<StanzaSummary>>> {
-        backups_of(cluster, &self.settings()?.backup).await
+        let stanzas = backups_of(cluster, &self.settings()?.backup).await?;
+        Ok(stanzas.map(|all| self.without_ignored(all)))
+    }
+
+    fn without_ignored(&self, mut stanzas: Vec<StanzaSummary>) -> Vec<StanzaSummary> {
+        stanzas.retain(|stanza| !self.ignore_stanzas.iter().any(|name| name == stanza.name()));
+        stanzas
+    }
+
+    /// Keeps a restore from being repeated. Suppose that a cluster was restored from stanza A in
+    /// March, has backed up to stanza B ever since, and loses all its disks in June. If the request
+    /// is still in its configuration, it would come back with the data of March, and look healthy.
+    async fn check_newest(&self, restore: &Restore) -> Result<()> {
+        let newer = restore.newer_stanzas().await.context("could not look for newer backups")?;
+        let newer = self.without_ignored(newer);
+        ensure!(
+            newer.is_empty(),
+            "refusing to restore stanza {}, because a newer cluster of the same name has \
+             backups\n  {}\nHINT: Choose the newest stanza with --stanza. To go back to the older \
+             one, add --ignore-stanzas {}.",
+            restore.stanza(),
+            newer.iter().join("\n  "),
+            newer.iter().map(StanzaSummary::name).join(",")
+        );
+        Ok(())
     }
 
     /// Reads the stanza, and adapts the saved settings and members to the local configuration.
@@ -144,6 +175,9 @@ impl BackupChoice {
             accepts_data_loss: self.accept_data_loss,
         };
         let mut restore = Restore::open(instance, request).await?;
+        if self.only_if_newest {
+            self.check_newest(&restore).await?;
+        }
         let saved = &mut restore.saved;
         let mut warnings = Vec::new();
         if let Some(why) = &saved.unreadable {
@@ -451,7 +485,27 @@ pub(super) fn node_config(config: &Config) -> Result<NodeConfig> {
 }
 
 fn file(config: &Config) -> PathBuf {
-    config.state_dir.join("restored.json")
+    config.state_dir.join(RECORD_FILE)
+}
+
+/// Reads which restore created the cluster; `None` if none was recorded.
+pub(crate) fn origin(state_dir: &Path) -> Result<Option<String>> {
+    let file = state_dir.join(ORIGIN_FILE);
+    match fs::read_to_string(&file) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).with_context(|| format!("could not read {}", file.display())),
+    }
+}
+
+/// Records which restore creates the cluster. If none does, the record of an earlier attempt goes
+/// too, because the node would otherwise wait for that attempt's database.
+pub(crate) fn record_origin(state_dir: &Path, origin: Option<&str>) -> Result<()> {
+    let file = state_dir.join(ORIGIN_FILE);
+    let written = make_directory(state_dir).and_then(|()| match origin {
+        Some(origin) => replace_file(&file, origin.as_bytes()),
+        None => remove_file(&file).and_then(|()| remove_file(&state_dir.join(RECORD_FILE))),
+    });
+    written.with_context(|| format!("could not write to {}", state_dir.display()))
 }
 
 #[cfg(test)]

@@ -3,24 +3,22 @@
 //! The suggested command must be safe to run blindly during an incident, so it never deletes data
 //! or discards commits. Commands that can lose data appear only in hints, which explain the risk.
 
+use super::platform::{Platform, Suggestion};
 use super::{ClusterView, Finding, HealthCode as Code};
 use crate::control::Mode;
-use crate::ids::NodeId;
 
-const START_SERVICE: &str = "systemctl start pg_replica";
-const READ_LOG: &str = "journalctl -u pg_replica -n 50";
 const WATCH: &str = "pg_replica status --watch";
 
-/// Returns the suggested command for this finding. If the command must run on a particular member,
-/// that member is returned as well.
+/// Returns the suggested command for this finding.
 pub(super) fn next_command(
     finding: &Finding,
     all: &[Finding],
     view: &ClusterView<'_>,
-) -> (String, Option<NodeId>) {
+) -> Suggestion {
     let same_code = all.iter().filter(|other| other.code == finding.code);
     let member = same_code.filter_map(|other| other.member).min().unwrap_or(view.observer);
-    let on_its_host = |command: &str| (command.to_owned(), Some(member));
+    let platform = view.platform;
+    let show = |table: &str| platform.run_as_postgres(member, &format!("psql -c 'table {table}'"));
     let anywhere = |command: &str| (command.to_owned(), None);
     match finding.code {
         Code::NoPrimary | Code::CommitsBlocked | Code::SingleCopy | Code::FailoverNotReady => {
@@ -29,14 +27,14 @@ pub(super) fn next_command(
                 None => anywhere(WATCH),
             }
         }
-        Code::NoQuorum | Code::MemberDown => on_its_host(START_SERVICE),
-        Code::PrimaryDiskFull | Code::DiskFull | Code::DiskLow => on_its_host("df -h"),
-        Code::PrimaryReadOnly => on_its_host(&show("pg_file_settings")),
-        Code::XidWraparound => on_its_host("sudo -u postgres vacuumdb --all"),
-        Code::TooManyConnections => on_its_host(&show("pg_stat_activity")),
-        Code::DiskFailing => on_its_host("journalctl -k -n 50"),
-        Code::NotAMember
-        | Code::PrimaryUnresponsive
+        Code::NoQuorum | Code::MemberDown => platform.start(member),
+        Code::PrimaryDiskFull | Code::DiskFull | Code::DiskLow => platform.run(member, "df -h"),
+        Code::PrimaryReadOnly => show("pg_file_settings"),
+        Code::XidWraparound => platform.run_as_postgres(member, "vacuumdb --all"),
+        Code::TooManyConnections => show("pg_stat_activity"),
+        Code::DiskFailing => platform.inspect_machine(member, "journalctl -k -n 50"),
+        Code::NotAMember => platform.read_log_of_newcomer(member),
+        Code::PrimaryUnresponsive
         | Code::ClusterSplit
         | Code::MemberUnverified
         | Code::ParametersRejected
@@ -45,7 +43,7 @@ pub(super) fn next_command(
         | Code::LoginFailing
         | Code::MaintenanceFailing
         | Code::EventLogFailing
-        | Code::Other => on_its_host(READ_LOG),
+        | Code::Other => platform.read_log(member),
         Code::MemberUnfit
         | Code::StandbyNotReady
         | Code::SlotsNotCopied
@@ -56,25 +54,21 @@ pub(super) fn next_command(
         // commits that exist only on the failed primary.
         Code::FailoverPaused if failover_may_lose_rows(view) => anywhere(WATCH),
         Code::FailoverPaused => anywhere("pg_replica resume"),
-        Code::ArchiveFailing if view.control.backup_stanza.is_none() => {
-            on_its_host(&show("pg_stat_archiver"))
-        }
+        Code::ArchiveFailing if view.control.backup_stanza.is_none() => show("pg_stat_archiver"),
         Code::ArchiveFailing | Code::BackupFailing => anywhere("pg_replica backup now"),
-        Code::VerifyFailed => on_its_host("pg_replica pgbackrest verify --output=text --verbose"),
+        Code::VerifyFailed => {
+            platform.run(member, "pg_replica pgbackrest verify --output=text --verbose")
+        }
         Code::NoBackup | Code::BackupWarning => anywhere("pg_replica backup list"),
         Code::BackupsDisabled => anywhere("pg_replica backup --help"),
         Code::CertificateExpiring => anywhere("pg_replica certs --help"),
         Code::ConfigurationInvalid => anywhere(&format!("pg_replica reload {member}")),
         Code::RestartPending | Code::PostgresOutdated => anywhere("pg_replica restart --pending"),
         Code::ServiceOutdated => anywhere(&format!("pg_replica can-stop {member}")),
-        Code::ClockSkew => on_its_host("timedatectl"),
+        Code::ClockSkew => platform.inspect_machine(member, "timedatectl"),
         Code::ReleaseNotFinalized => anywhere("pg_replica release status"),
         Code::DataRetained => anywhere("pg_replica purge --help"),
     }
-}
-
-fn show(system_view: &str) -> String {
-    format!("sudo -u postgres psql -c 'table {system_view}'")
 }
 
 /// The finding that most likely explains why writes have stopped, or why a failover would fail.
@@ -104,6 +98,7 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
     let has_room = !all.iter().any(|other| {
         other.member == Some(member) && matches!(other.code, Code::DiskFull | Code::DiskLow)
     });
+    let has_chart = view.platform == Platform::Kubernetes;
     let hint: &str = match finding.code {
         Code::NoQuorum => &format!(
             "Start the other hosts or repair the network. Either writes have stopped, or \
@@ -126,11 +121,15 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
             }
             None => "An election normally takes a few seconds.",
         },
-        Code::CommitsBlocked if is_short_of_standbys(view) => {
-            "Start a standby. If that is not possible, run `pg_replica config set \
-             allow_single_copy=true` to unblock writes. New commits then exist only on the primary \
-             until a standby has caught up."
-        }
+        Code::CommitsBlocked if is_short_of_standbys(view) => &format!(
+            "Start a standby. If that is not possible, {} to unblock writes. New commits then \
+             exist only on the primary until a standby has caught up.",
+            if has_chart {
+                "set the chart's value `allowSingleCopy=true`"
+            } else {
+                "run `pg_replica config set allow_single_copy=true`"
+            }
+        ),
         Code::CommitsBlocked | Code::PrimaryUnresponsive => {
             "Check the primary's disks, its firewall and the standbys. It will be replaced if a \
              standby can safely take over. If no client can commit, the last resort is \
@@ -167,6 +166,10 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
         }
         Code::DiskFailing => "Repair the disk, or replace the member.",
         Code::MemberUnverified => "Stop any clone of the host, and check the member's address.",
+        Code::ParametersRejected if has_chart => &format!(
+            "See `kubectl logs {member}`, and correct the chart's `parameters` or roll the release \
+             back. Until then, {member} is unfit to be the primary."
+        ),
         Code::ParametersRejected => &format!(
             "Correct the parameter named in the log, or fix the problem on the host and run \
              `pg_replica reload {member}`. Until then, {member} is unfit to be the primary."
@@ -217,11 +220,16 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
         Code::VerifyFailed => "Take a full backup, and then expire the damaged ones.",
         Code::NoBackup => "This warning clears once the primary has found or taken a backup.",
         Code::ClockSkew => "Enable NTP. Point-in-time recovery depends on accurate clocks.",
-        Code::ServiceOutdated => {
-            "If it is safe to stop the member, run `systemctl restart pg_replica` on its host. \
-             Restart only one member at a time."
-        }
+        Code::ServiceOutdated => &format!(
+            "If it is safe to stop the member, run `{}` on its host. Restart only one member at a \
+             time.",
+            view.platform.restart(member)
+        ),
         Code::BackupWarning => "The backup has finished regardless.",
+        Code::BackupsDisabled if has_chart => {
+            "Replication does not protect against mistakes such as dropping a table. Set the \
+             chart's value `backup.repository`."
+        }
         Code::BackupsDisabled => {
             "Replication does not protect against mistakes such as dropping a table."
         }

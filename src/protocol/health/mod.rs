@@ -15,6 +15,7 @@ mod advice;
 mod cluster;
 mod codes;
 mod members;
+mod platform;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,7 @@ use crate::diagnostic::{Audience, Diagnostic, ToDiagnostic};
 use crate::ids::NodeId;
 
 pub use codes::{HealthCode, Severity, Verdict};
+pub use platform::Platform;
 pub use view::{ClusterView, missing_majority};
 
 /// The manual page that explains each health code.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Finding;
+use super::{Finding, Platform};
 use crate::control::ControlState;
 use crate::ha::{Forecaster, Report};
 use crate::ids::{NodeId, WalPosition};
@@ -35,6 +35,8 @@ pub struct ClusterView<'a> {
     /// The observer's findings about itself. They are passed separately because a member sends no
     /// reports until it has joined a cluster.
     pub local_findings: Vec<Finding>,
+    /// Where the observer runs. The advice assumes that the other members run there too.
+    pub platform: Platform,
     /// The protocol rules, which the simulator's mutants can disable.
     pub rules: Rules,
 }

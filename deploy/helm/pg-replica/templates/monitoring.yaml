@@ -9,8 +9,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{ toJson .Values.monitoring.labels }}
 spec:
-  selector:
-    matchLabels: {{- include "pg-replica.labels" (list $ "member") | nindent 6 }}
+  selector: {{- include "pg-replica.voters" . | nindent 4 }}
   podMetricsEndpoints:
     - port: http
       # The alerts expect this job name and a unique scope for each cluster.
@@ -39,5 +38,8 @@ kind: PrometheusRule
 metadata:
   name: {{ .Release.Name }}
   labels: {{ toJson .Values.monitoring.labels }}
-spec: {{- .Files.Get "alerts.yml" | replace "file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html" .Values.monitoring.runbookUrl | fromYaml | toYaml | nindent 2 }}
+{{- $rules := .Files.Get "alerts.yml" }}
+{{- $rules = replace "file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html" .Values.monitoring.runbookUrl $rules }}
+{{- $rules = regexReplaceAll "Check the host, and run `journalctl .*` on it" $rules "Run `kubectl describe pod` and `kubectl logs` for its pod" }}
+spec: {{- fromYaml $rules | toYaml | nindent 2 }}
 {{- end }}

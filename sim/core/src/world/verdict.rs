@@ -17,7 +17,7 @@ use std::time::Duration;
 use derive_more::Display;
 use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::ha::{Core, Event, report_limit};
-use pg_replica_protocol::health::{ClusterView, Health, Verdict, missing_majority};
+use pg_replica_protocol::health::{ClusterView, Health, Platform, Verdict, missing_majority};
 use pg_replica_protocol::ids::{Moment, NodeId};
 use pg_replica_protocol::rules::Rules;
 
@@ -103,6 +103,7 @@ impl VerdictCheck {
             why_stale: Some("not the Raft leader".into()),
             has_sign_of_primary: core.has_sign_of_primary(),
             local_findings: core.findings(),
+            platform: Platform::default(),
             rules: self.rules,
         };
         if !reports.is_empty() {

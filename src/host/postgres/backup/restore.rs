@@ -34,7 +34,7 @@ use crate::postgres::wal::control_file::ControlFile;
 use super::remaining_wal::TAIL_SUFFIX;
 use super::repository::{Patience, Repository, StanzaInfo};
 use super::saved_cluster::{ACCESS_FILES, SavedState};
-use super::stanzas;
+use super::stanzas::{self, StanzaSummary};
 
 /// The pauses in seconds before the attempts to fetch a WAL file.
 const FETCH_PAUSES: &str = "0 0 1 2 4 8";
@@ -120,6 +120,16 @@ impl Restore {
     #[must_use]
     pub fn system_id(&self) -> Option<SystemId> {
         self.info.system_id
+    }
+
+    /// The stanzas with backups that clusters of the same name have started since this one.
+    ///
+    /// The times of the backups cannot tell. If a restored cluster runs next to the original for a
+    /// while, the original's last backup may well be the later one.
+    pub async fn newer_stanzas(&self) -> Result<Vec<StanzaSummary>> {
+        let mut names = self.repository.related_stanzas().await?;
+        names.retain(|name| !self.saved.cluster.earlier_stanzas.contains(name));
+        stanzas::summarize(&self.request.settings, names).await
     }
 
     /// The pgBackRest command, without the options that depend on this host.

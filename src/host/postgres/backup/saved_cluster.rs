@@ -52,7 +52,7 @@ pub struct SavedCluster {
     pub(super) epoch: Epoch,
     /// The stanzas with the same cluster name that existed before this one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    earlier_stanzas: BTreeSet<String>,
+    pub(super) earlier_stanzas: BTreeSet<String>,
     /// The cluster settings, excluding repository secrets.
     pub settings: Settings,
     /// The access roles granted to certificates and tokens.

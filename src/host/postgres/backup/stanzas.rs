@@ -19,6 +19,12 @@ pub struct StanzaSummary {
 }
 
 impl StanzaSummary {
+    /// The stanza's name, such as `main-5f3c0d11`.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Whether `pgbackrest info` could read the stanza.
     #[must_use]
     pub fn is_readable(&self) -> bool {
@@ -72,7 +78,7 @@ async fn names(settings: &BTreeMap<String, String>) -> Result<Vec<String>> {
 }
 
 /// Leaves out the stanzas that have no complete backup.
-async fn summarize(
+pub(super) async fn summarize(
     settings: &BTreeMap<String, String>,
     names: Vec<String>,
 ) -> Result<Vec<StanzaSummary>> {

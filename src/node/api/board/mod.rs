@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use pg_replica_protocol::control::MemberRequest::{Backup, FullBackup};
 use pg_replica_protocol::control::{Applied, Command, ControlState, EndReason};
 use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, Report, Role};
-use pg_replica_protocol::health::{Finding, HealthCode};
+use pg_replica_protocol::health::{Finding, HealthCode, Platform};
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::{DiskSpace, Observation};
 use pg_replica_protocol::rules::Rules;
@@ -96,6 +96,10 @@ pub struct HostFacts {
     pub binary_replaced: Option<String>,
     /// Describes the members that cluster bootstrap is still waiting for.
     pub bootstrap_wait: Option<String>,
+    /// What runs this member.
+    pub platform: Platform,
+    /// See [`Status::restored_from`](crate::api::Status::restored_from).
+    pub restored_from: Option<String>,
     /// See [`Report::disks`]. Several entries may refer to the same physical disk.
     pub disks: BTreeMap<String, DiskSpace>,
 }

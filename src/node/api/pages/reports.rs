@@ -168,6 +168,7 @@ impl ClusterReports {
             why_stale: self.why_outdated(snapshot, now),
             has_sign_of_primary: snapshot.has_sign_of_primary,
             local_findings,
+            platform: host.platform,
             rules: snapshot.rules,
         }
     }

@@ -80,6 +80,10 @@ pub struct Status {
     /// Whether `backup.repository` is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backups_configured: bool,
+    /// The restore that created this cluster, such as `latest in stanza main-5f3c0d11`. Only
+    /// containers record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<String>,
     /// Number of times a quorum has been forced.
     pub forced_quorums: u64,
     /// If the responding member cannot reach a Raft leader that has a quorum, this field explains
@@ -332,6 +336,7 @@ pub(super) fn status(
         zones: zones(&view),
         backup_age_ms: backups.max().map(|at| wall_ms.saturating_sub(at.0)),
         backups_configured: control.backup_stanza.is_some(),
+        restored_from: snapshot.host.restored_from.clone(),
         forced_quorums: control.forced_quorums(),
         raft_leader_unreachable: view.why_stale.map(|why| names.put_into(&why)),
         members,

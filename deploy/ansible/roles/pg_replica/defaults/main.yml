@@ -61,10 +61,12 @@ pg_replica_witness: false
 pg_replica_read_replica: false
 
 # These apply only when the cluster is created. To restore from a backup, set the time to `latest` or to a timestamp
-# such as "2026-12-24 03:00+01". To create an empty cluster even though it has backups, set the time to `none`.
+# such as "2026-12-24 03:00+01".
 pg_replica_restore_time: ""
 # The stanza to restore, if the repository has backups of several clusters.
 pg_replica_restore_stanza: ""
+# A cluster is created, empty or from a backup, only if every newer stanza with backups is listed here.
+pg_replica_restore_ignore_stanzas: []
 # Other options for `pg_replica restore`, such as "--target-timeline 3 -- --process-max=8".
 pg_replica_restore_options: ""
 # Settings for the repository to restore from.

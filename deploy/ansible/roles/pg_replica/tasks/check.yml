@@ -70,7 +70,7 @@
       holds: "{{ not pg_replica_host.router or not pg_replica_host.started }}"
       otherwise: This host runs a member, so it cannot become a router. Remove the member first, with pg_replica_absent.
     - about: restore
-      holds: "{{ not exists or pg_replica_restore_time in ['', 'none'] }}"
+      holds: "{{ not exists or pg_replica_restore_time == '' }}"
       otherwise: >-
         The cluster already exists, so pg_replica_restore_time would have no effect. Unset the variable, or see
         docs/tasks/restore.md to restore onto these hosts.

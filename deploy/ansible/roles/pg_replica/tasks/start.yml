@@ -57,7 +57,7 @@
   ansible.builtin.import_tasks: restore.yml
   when:
     - not pg_replica_started and inventory_hostname == pg_replica_voters | first
-    - pg_replica_restore_time != 'none' and (pg_replica_restore_time != '' or pg_replica_restore_from.repository is defined)
+    - pg_replica_restore_time != '' or pg_replica_restore_from.repository is defined
 
 - name: Start the new members
   ansible.builtin.systemd: *started

@@ -8,7 +8,7 @@ use pg_replica_node::api::fixtures::{TestNode, cluster, standby};
 use pg_replica_protocol::backup::{BackupState, Verification};
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ha::{Event, FailedCheck, Report};
-use pg_replica_protocol::health::{HealthCode, Verdict};
+use pg_replica_protocol::health::{HealthCode, Platform, Verdict};
 use pg_replica_protocol::ids::{NodeId, UnixTime};
 use pg_replica_protocol::postgres::{ArchiveState, Check, CheckFailure, DiskSpace, Process};
 
@@ -19,12 +19,17 @@ use crate::screen::{Palette, status_text};
 type Fault = fn(&mut ControlState, &mut Vec<Report>);
 
 async fn status_with(fault: Fault) -> Status {
+    status_on(Platform::Systemd, fault).await
+}
+
+async fn status_on(platform: Platform, fault: Fault) -> Status {
     let mut control = cluster();
     let mut reports = reports();
     fault(&mut control, &mut reports);
     let mut node = TestNode::standby();
     node.step(1_100, Event::Control(Arc::new(control)));
     node.leads(1_100, reports);
+    node.board.note(|host| host.platform = platform);
     status_at(&node, 1_140, vec![]).await
 }
 
@@ -109,6 +114,20 @@ async fn the_first_lines_say_what_to_do() {
         headlines.push(text.lines().take(5).join("\n").trim_end().to_owned());
     }
     insta::assert_snapshot!(headlines.join("\n\n"));
+}
+
+#[tokio::test]
+async fn advice_for_containers_names_their_own_tools() {
+    for (platform, tool) in [(Platform::Docker, "docker "), (Platform::Kubernetes, "kubectl ")] {
+        let mut advice = String::new();
+        for (_, fault) in BAD_STATES {
+            advice += &status_text(&status_on(platform, fault).await, Palette::Plain);
+        }
+        assert!(advice.contains(tool), "{advice}");
+        for of_hosts in ["systemctl", "journalctl -u", "sudo "] {
+            assert!(!advice.contains(of_hosts), "{advice}");
+        }
+    }
 }
 
 #[tokio::test]
