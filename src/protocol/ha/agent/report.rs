@@ -33,7 +33,7 @@ impl Agent {
         // A stale observation may show the wrong WAL position, and does not prove that the upstream
         // is alive. Omitting the position ensures that this member is not elected.
         let trusted = self.postgres.trusted(now);
-        let counted = if self.has_former_version(cx) { None } else { trusted };
+        let counted = if self.has_comparable_position(cx) { trusted } else { None };
         let position = counted.and_then(Observation::position);
         let detached = if trusted.is_some() { self.state.detached() } else { None };
         // Report the synchronous standbys only if they are definitely in effect. An unfinished

@@ -223,6 +223,19 @@ fn a_restored_standby_is_no_evidence_of_what_was_committed() {
 }
 
 #[test]
+fn a_directory_from_before_a_restore_has_no_wal_position() {
+    let history = vec![origin(1, 0, 0), origin(2, 1, 50), origin(8, 7, 90)];
+    let stale = Observation { history, ..standby(140) };
+    let mut control = epoch_ended(3, Mode::Async);
+    control.joining.insert(NodeId(2));
+    let mut bench = Bench::new(2, control);
+    bench.sees(10, stale.clone());
+    finish(&mut bench, 12); // Completes `Detach`.
+    bench.sees(20, stale);
+    assert_eq!((bench.report().detached, bench.report().position), (Some(Epoch(1)), None));
+}
+
+#[test]
 fn a_crashed_standby_recovers_before_it_reports_its_wal_position() {
     let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
     let crashed =

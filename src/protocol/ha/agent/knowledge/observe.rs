@@ -204,7 +204,8 @@ impl Agent {
         // A rewound directory that is missing WAL cannot start without an upstream. Report that
         // there is no position, so that the election does not keep waiting for this member.
         let cannot_start = !seen.complete && seen.process.is_down();
-        if !seen.is_usable() || has_lost_epochs || cannot_start || self.has_former_version(cx) {
+        if !seen.is_usable() || has_lost_epochs || cannot_start || !self.has_comparable_position(cx)
+        {
             return electing.detached.is_none().then_some(Detached { position: None });
         }
         // The position is unknown until crash recovery has finished.
