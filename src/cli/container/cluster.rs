@@ -40,6 +40,7 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
         prepare_restart(&hosts, &state, &secret, environment)?;
     }
     let mut is_first_primary = false;
+    // Check again, because `prepare_restart` sets the state of a removed member aside.
     if !state.join(CONFIG_FILE).exists() {
         let volume = Volume::of(server)?;
         let (first_start, mut origin) = first_start::discover(&hosts, volume, &secret)?;

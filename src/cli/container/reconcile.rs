@@ -65,7 +65,7 @@ struct Reconciler<'a> {
     /// The members that are responding.
     alive: Vec<NodeId>,
     restart_at: Instant,
-    /// Doubles after each failed rolling restart, so that a lasting cause does not become a loop.
+    /// Doubles with each attempt at a rolling restart, so that a lasting failure causes no loop.
     restart_backoff: Duration,
 }
 
