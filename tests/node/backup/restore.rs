@@ -3,10 +3,11 @@
 use std::fs;
 use std::io::Write;
 use std::process::Command;
+use std::time::Duration;
 
 use harness::{
     CLIENTS, Cluster, Condition, LIMIT, assert_contains, eventually, exits_with, give_to_nodes,
-    program, within,
+    holds_within, program, within,
 };
 use pg_replica_protocol::control::Mode;
 
@@ -128,6 +129,38 @@ fn a_cluster_that_was_restored_to_a_time_before_a_switchover_can_fail_over() {
     let stanza = stanza_in(&cluster.admin("backup now"));
     let restored = query_restored(&mut cluster, &storage, &["--stanza", &stanza], CONTENT);
     assert_eq!(restored, Ok(point.content));
+}
+
+/// The epochs in such a directory are higher than those of the restored cluster.
+#[test]
+#[ignore = "release check"]
+fn a_member_that_has_kept_its_data_directory_from_before_a_restore_is_not_elected() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.admin("switchover --yes");
+    cluster.wait_for(Condition::Healthy);
+    archive_current_segment(&cluster);
+    cluster.stop(&cluster.running_members());
+    (CLIENTS..=2).for_each(|host| cluster.destroy(host));
+    fs::remove_dir_all(cluster.path(3, "state")).unwrap();
+    restore_on(&cluster, 1, &storage, &[]).expect("the restore succeeds");
+    // Without these programs, n3 is as far behind as during the copy of a large database.
+    cluster.start(&[3]);
+    within(LIMIT, "n3 is running", || cluster.status(3).is_some());
+    for name in ["pg_basebackup", "pg_rewind"] {
+        cluster.hide_file(3, &cluster.postgres.program(name));
+    }
+    cluster.start(&[1, 2]);
+    let create = "create table after_restore ()";
+    eventually(LIMIT, "n1 accepts writes", || cluster.try_psql_at(&cluster.app_url_of(1), create));
+
+    cluster.kill(1);
+
+    let is_elected = || cluster.status(2).is_some_and(|it| it.primary.as_deref() == Some("n3"));
+    assert!(!holds_within(Duration::from_secs(15), is_elected));
+    cluster.kill(3);
+    cluster.start(&[1, 3]);
+    cluster.wait_for(Condition::Healthy);
+    assert_eq!(cluster.dba_sql(3, "select count(*) from after_restore"), "0");
 }
 
 #[test]

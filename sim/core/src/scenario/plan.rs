@@ -88,6 +88,9 @@ pub struct Cluster {
     /// Only the last one has all of it; the others are standbys that were behind.
     #[serde(rename = "existing_database")]
     pub existing: BTreeSet<NodeId>,
+    /// Whether that database was restored from a backup, so that clients wait for its first copy.
+    #[serde(skip_serializing_if = "values::is_default")]
+    pub restored: bool,
     /// Timeouts and intervals.
     #[serde(rename = "*", with = "values::timing")]
     pub timing: Timing,
@@ -150,6 +153,7 @@ impl Default for Cluster {
             allow_single_copy: false,
             before_bootstrap: false,
             existing: BTreeSet::new(),
+            restored: false,
             timing,
             raft_heartbeat: Duration::from_millis(RAFT_HEARTBEAT_MS),
             raft_election_min: Duration::from_millis(RAFT_ELECTION_MS.0),

@@ -243,7 +243,7 @@ impl World {
             addresses,
             settings,
             adopts: self.existing_database(),
-            waits_for_first_standby: false,
+            waits_for_first_standby: self.plan.cluster.restored,
             grants: None,
             removed_members: BTreeSet::new(),
             is_restored: false,
