@@ -191,6 +191,13 @@ impl SharedSecret {
         self.0.iter().map(|it| Ok(params.self_signed(&derived_key(it, cluster)?)?.pem())).collect()
     }
 
+    /// A checksum of `text` that reveals nothing about it to anyone who lacks the secret.
+    #[must_use]
+    pub fn checksum(&self, text: &str) -> String {
+        let value = derive(&self.0[0], text, "checksum");
+        format!("{:016x}", u64::from_be_bytes(std::array::from_fn(|index| value[index])))
+    }
+
     /// Issues an in-memory certificate for `name` and `hosts`, skipping any hosts that are invalid.
     pub fn issue(
         &self,

@@ -254,10 +254,11 @@ fn statuses(responses: &[Option<ProbeResponse>]) -> impl Iterator<Item = &Status
     })
 }
 
-/// Only the Raft leader's status is guaranteed to reflect every member number used so far.
+/// Only the Raft leader's status is guaranteed to reflect every member number used so far. A leader
+/// that has lost its majority may have been deposed without knowing it.
 fn status_of_leader(responses: &[Option<ProbeResponse>]) -> Option<&Status> {
     let leaders = statuses(responses).filter(|it| it.raft_leader.as_ref() == Some(&it.member));
-    leaders.max_by_key(|status| status.raft_term)
+    leaders.filter(|it| it.raft_leader_unreachable.is_none()).max_by_key(|it| it.raft_term)
 }
 
 /// Whether this status came from member 1. Members have no names until the cluster is bootstrapped.
@@ -353,6 +354,15 @@ mod tests {
             let found = first(own, third).unwrap_err().to_string();
             assert!(found.contains(why), "{found}");
         }
+    }
+
+    #[test]
+    fn a_leader_without_a_majority_is_not_believed() {
+        let mut responses = [node(1, 1, Some(1), 6)];
+        assert!(status_of_leader(&responses).is_some());
+        let [Some(ProbeResponse::Node(status))] = &mut responses else { unreachable!() };
+        status.raft_leader_unreachable = Some("only n1 is responding".into());
+        assert!(status_of_leader(&responses).is_none());
     }
 
     #[test]

@@ -4,27 +4,28 @@
 //! therefore runs this in an ordinary pod, which it replaces whenever a value changes. The pod is
 //! ready while the cluster matches the values, and logs the reason while it does not.
 //!
-//! Each pod applies the settings once, and afterward only compares them. An operator who unblocks
-//! writes with `config set` at night must not have that change reverted a second later.
+//! The settings are applied once each time they change, and otherwise only compared. An operator
+//! who unblocks writes with `config set` at night must not have that change reverted, either a
+//! second later or when a drained node moves this pod.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use axum::Router;
 use axum::http::StatusCode;
 use itertools::Itertools;
-use parking_lot::Mutex;
 use pg_replica_node::api::procedures::RollingRestart;
 use pg_replica_node::api::requests::{ApplySettings, RemoveMember, Switchover};
 use pg_replica_node::api::{MemberRole, MemberStatus, PostgresState, RoutePage, Status};
 use pg_replica_node::http;
 use pg_replica_node::sockets::Tcp;
-use pg_replica_protocol::health::HealthCode;
-use pg_replica_protocol::ids::{ClusterId, NodeId};
-use serde_json::Value;
+use pg_replica_protocol::health::{HealthCode, Verdict};
+use pg_replica_protocol::ids::NodeId;
+use serde_json::{Map, Value};
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -46,22 +47,15 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 /// How long no member may have come or gone before a rolling restart begins. If Kubernetes is
 /// replacing the pods anyway, a second restart of each would only cost more switchovers.
 const QUIET_BEFORE_RESTART: Duration = Duration::from_secs(10);
-
-/// What remains to be done for one cluster.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    ApplySettings,
-    Restart,
-    Watch,
-}
+/// The custom PostgreSQL parameter in which the cluster remembers which settings were applied last.
+const APPLIED: &str = "helm.applied_settings";
 
 struct Reconciler<'a> {
     environment: &'a Environment,
     hosts: Hosts,
     settings_file: &'a Path,
-    /// If all volumes are lost, a new cluster takes this one's place and needs the settings too.
-    cluster: Option<ClusterId>,
-    stage: Stage,
+    /// Whether this pod has already performed the restarts that the settings require.
+    has_restarted: bool,
     /// The members that are responding.
     alive: Vec<NodeId>,
     restart_at: Instant,
@@ -76,8 +70,7 @@ pub(super) fn run(settings_file: &Path, environment: &Environment) -> Result<(),
         environment,
         hosts: Hosts::read(environment)?,
         settings_file,
-        cluster: None,
-        stage: Stage::ApplySettings,
+        has_restarted: false,
         alive: Vec::new(),
         restart_at: Instant::now(),
         restart_backoff: QUIET_BEFORE_RESTART,
@@ -87,34 +80,38 @@ pub(super) fn run(settings_file: &Path, environment: &Environment) -> Result<(),
             signal(SignalKind::terminate()).map_err(failed("could not handle SIGTERM"))?;
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, API_PORT)).await;
         let listener = listener.map_err(failed(&format!("could not listen on port {API_PORT}")))?;
-        let verdict = Arc::new(Mutex::new(Err("starting".to_owned())));
-        drop(tokio::spawn(http::serve::<Tcp>(listener, readiness(verdict.clone()), None)));
+        let is_ready = Arc::new(AtomicBool::new(false));
+        drop(tokio::spawn(http::serve::<Tcp>(listener, readiness(is_ready.clone()), None)));
         tokio::select! {
-            () = reconciler.keep_reconciling(&verdict) => {}
+            () = reconciler.keep_reconciling(&is_ready) => {}
             _ = terminate.recv() => {}
         }
         Ok(())
     })
 }
 
-fn readiness(verdict: Arc<Mutex<Result<(), String>>>) -> Router {
-    Router::new().fallback(async move || match *verdict.lock() {
-        Ok(()) => StatusCode::OK,
-        Err(_) => StatusCode::SERVICE_UNAVAILABLE,
+fn readiness(is_ready: Arc<AtomicBool>) -> Router {
+    Router::new().fallback(async move || {
+        let is_ready = is_ready.load(Ordering::Relaxed);
+        if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
     })
 }
 
 impl Reconciler<'_> {
-    async fn keep_reconciling(&mut self, verdict: &Mutex<Result<(), String>>) {
+    async fn keep_reconciling(&mut self, is_ready: &AtomicBool) {
+        let mut last_logged = String::new();
         loop {
-            let next = self.reconcile().await.map_err(|why| format!("{why:#}"));
-            if std::mem::replace(&mut *verdict.lock(), next.clone()) != next {
-                match &next {
-                    Ok(()) => log("ready: the cluster matches the chart's values"),
-                    Err(why) => log(&format!("not ready: {why}")),
-                }
+            let result = self.reconcile().await;
+            is_ready.store(result.is_ok(), Ordering::Relaxed);
+            let (line, pause) = match result {
+                Ok(()) => ("ready: the cluster matches the chart's values".into(), WATCH_INTERVAL),
+                Err(why) => (format!("not ready: {why:#}"), RETRY_INTERVAL),
+            };
+            if line != last_logged {
+                log(&line);
+                last_logged = line;
             }
-            sleep(if next.is_ok() { WATCH_INTERVAL } else { RETRY_INTERVAL }).await;
+            sleep(pause).await;
         }
     }
 
@@ -122,18 +119,11 @@ impl Reconciler<'_> {
     async fn reconcile(&mut self) -> Result<()> {
         // A new client each time, because the secret may have been rotated.
         let client = &ApiClient::new(&ApiArgs::default()).redacting();
-        let status = client.status().await.ok();
-        let status = status.filter(|it| it.raft_leader_unreachable.is_none() && it.epoch > 0);
-        let status = &status.with_context(|| {
-            let first = pod(&self.hosts.all[0]);
-            format!("the cluster is not running; see `kubectl logs {first}`")
+        let status = &current_status(client).await.with_context(|| {
+            format!("the cluster is unavailable (see `kubectl logs {}`)", pod(&self.hosts.all[0]))
         })?;
         restore::check_origin(self.environment, status.restored_from.as_deref())
             .map_err(|why| anyhow!(why.message))?;
-        let cluster = client.get::<RoutePage>("/route").await?.cluster_id;
-        if self.cluster.replace(cluster) != Some(cluster) {
-            self.stage = Stage::ApplySettings;
-        }
         self.note_alive(status);
 
         // The pods of removed members are gone even if the settings are invalid.
@@ -143,10 +133,13 @@ impl Reconciler<'_> {
         if let Some(rejected) = status.health.failing(HealthCode::ParametersRejected) {
             bail!("{rejected}\nHINT: {}", rejected.hint);
         }
-        if self.stage == Stage::Restart {
+        if !self.has_restarted {
             self.restart_pending(client).await?;
+            self.has_restarted = true;
+            bail!("checking the members");
         }
-        check_members(&self.hosts, status)
+        check_members(&self.hosts, status)?;
+        check_writes(status)
     }
 
     fn note_alive(&mut self, status: &Status) {
@@ -159,33 +152,53 @@ impl Reconciler<'_> {
         }
     }
 
-    async fn apply_settings(&mut self, client: &ApiClient, status: &Status) -> Result<()> {
+    /// Reads the chart's settings, and adds their checksum.
+    async fn wanted_settings(&self, client: &ApiClient) -> Result<Map<String, Value>> {
         let mut settings = read_settings_file(self.settings_file)?;
+        // If all volumes are lost, a new cluster takes this one's place and needs the settings too.
+        let id = client.get::<RoutePage>("/route").await?.cluster_id;
+        // Every role can read the checksum, and must not be able to test passwords against it.
+        let secret = cluster::secret(self.environment).map_err(|why| anyhow!(why.message))?;
+        let checksum = secret.checksum(&serde_json::to_string(&(id, &settings))?);
+        let parameters = settings.entry("parameters").or_insert(Map::new().into());
+        let parameters = parameters.as_object_mut().context("`parameters` is not a map")?;
+        parameters.insert(APPLIED.into(), checksum.into());
+        Ok(settings)
+    }
+
+    async fn apply_settings(&mut self, client: &ApiClient, status: &Status) -> Result<()> {
+        let mut settings = self.wanted_settings(client).await?;
         // The pods lose the repository's credentials along with the repository. If the cluster
         // refused this change, archiving would fail and WAL would fill the primary's disk.
         let has_repository = settings.get("backup").is_some_and(|it| it["repository"].is_string());
         let disables_backups = status.backups_configured && !has_repository;
-        let only_compares = self.stage != Stage::ApplySettings;
         settings.insert("confirm".into(), disables_backups.into());
-        settings.insert("dry_run".into(), only_compares.into());
-        let response = client.send_request(ApplySettings(settings.into())).await;
-        let response = response.context("could not apply the settings")?;
+        let mut send = async |is_dry_run: bool| {
+            settings.insert("dry_run".into(), is_dry_run.into());
+            let response = client.send_request(ApplySettings(settings.clone().into())).await;
+            response.context("could not apply the settings")
+        };
+
+        let response = send(true).await?;
         let differences = response["differences"].as_array().into_iter().flatten();
-        let differences = differences.filter_map(Value::as_str).collect_vec();
-        if only_compares {
+        let (of_checksum, differences): (Vec<_>, Vec<_>) =
+            differences.filter_map(Value::as_str).partition(|line| line.contains(APPLIED));
+        if of_checksum.is_empty() {
             ensure!(
                 differences.is_empty(),
                 "the settings differ from the chart's values\n  {}\nHINT: Copy the changes into \
-                 the values. To revert them instead, delete this pod.",
+                 the values, or revert them with `pg_replica config set`.",
                 differences.join("\n  ")
             );
             return Ok(());
         }
+
+        send(false).await?;
         differences.into_iter().for_each(log);
         if disables_backups {
             log("WARNING: backups are now disabled, because backup.repository is not set");
         }
-        self.stage = Stage::Restart;
+        self.has_restarted = false;
         Ok(())
     }
 
@@ -200,9 +213,17 @@ impl Reconciler<'_> {
         self.restart_at = Instant::now() + self.restart_backoff;
         let skipped = result.context("could not complete the rolling restart")?;
         ensure!(skipped.is_empty(), "{} is not responding", skipped.join(", "));
-        self.stage = Stage::Watch;
         Ok(())
     }
+}
+
+async fn current_status(client: &ApiClient) -> Result<Status> {
+    let status = client.status().await?;
+    if let Some(why) = &status.raft_leader_unreachable {
+        bail!("{why}");
+    }
+    ensure!(status.epoch > 0, "it has not elected its first primary yet");
+    Ok(status)
 }
 
 /// The pod behind a host name such as `db-0.default.svc`.
@@ -284,6 +305,15 @@ fn check_members(hosts: &Hosts, status: &Status) -> Result<()> {
         bail!("{pod} {state}; see `kubectl describe pod {pod}` and `kubectl logs {pod}`");
     }
     Ok(())
+}
+
+fn check_writes(status: &Status) -> Result<()> {
+    match status.health.most_urgent() {
+        Some(check) if status.health.verdict == Verdict::NoWrites => {
+            bail!("clients cannot write: {check}\nHINT: {}", check.hint)
+        }
+        Some(_) | None => Ok(()),
+    }
 }
 
 #[cfg(test)]
