@@ -416,9 +416,10 @@ impl ControlState {
             return refuse(format!("the promotion in epoch {} is already recorded", epoch.0));
         }
         let is_adopted = self.system_id.is_some() && !self.has_had_primary();
-        // The other members may have only part of an adopted or restored database, or the data
-        // directories of an earlier cluster, so they have to catch up first.
-        if is_adopted || self.quorum_sync_after_copy {
+        // Other members may be missing part of an adopted database, so they have to catch up first.
+        // This is unnecessary in quorum-sync mode. In that mode, clients are not admitted until the
+        // standbys have the data, whether the database was adopted or created by `initdb`.
+        if (is_adopted && self.settings.mode == Mode::Async) || self.quorum_sync_after_copy {
             self.joining = self.data_members().collect();
         }
         // Members that are ahead of the new primary are about to be rewound. Lower their recorded

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::diagnostic;
 use crate::diagnostic::Diagnostic;
 use crate::ids::{CommandId, NodeId, SystemId, WalPosition};
-use crate::postgres::SyncStandbys;
+use crate::postgres::{SyncStandbys, TimelineOrigin};
 
 use super::command::{ClusterRequest, EndReason};
 use super::outage::Downtime;
@@ -156,6 +156,15 @@ impl ControlState {
     #[must_use]
     pub fn is_former_version(&self, system_id: Option<SystemId>) -> bool {
         self.former_versions.iter().any(|former| Some(former.system_id) == system_id)
+    }
+
+    /// The recorded timeline history, or nothing between an upgrade and the next promotion, when
+    /// that history still describes the former version.
+    #[must_use]
+    pub fn history_of_current_version(&self) -> &[TimelineOrigin] {
+        let recorded = self.timeline_history.last().map(|origin| origin.epoch);
+        let upgraded = self.former_versions.last().map(|former| former.wal_end.epoch);
+        if recorded > upgraded { &self.timeline_history } else { &[] }
     }
 
     /// Number of standbys that must be upgraded before the upgrade is committed. This ensures that

@@ -233,7 +233,6 @@ fn a_cluster_that_waits_for_its_first_copy_is_never_in_async_mode() {
         assert_done(&mut control, &first);
         elect(&mut control, 1);
         promote(&mut control);
-        assert_eq!(control.joining.len(), 4);
         (control.sync.setting().unwrap().confirmations, control.confirmations())
     };
     assert_eq!((confirmations(false), confirmations(true)), ((0, 0), (2, 2)));

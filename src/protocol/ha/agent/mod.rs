@@ -208,18 +208,17 @@ impl Agent {
         self.newest_epoch() == Some(Epoch::default()) && !self.has_adopted_copy()
     }
 
-    /// I3: whether this is a new member whose data directory has another cluster's epochs.
+    /// I3: whether the data directory has another cluster's epochs.
     ///
-    /// A restore keeps the system identifier, but starts again at epoch 1. If a new member brings a
+    /// A restore keeps the system identifier, but starts again at epoch 1. If a member brings a
     /// directory from epoch 7 of the original cluster, its position would outrank every real one.
     /// A directory of this cluster shares one of the recorded epochs, or is older than all of them.
     fn has_foreign_epochs(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.last() else { return false };
-        let recorded = cx.control.timeline_history.iter();
+        let recorded = cx.control.history_of_current_version().iter();
         let mut recorded = recorded.filter(|origin| origin.epoch != Epoch::default());
         let Some(oldest) = recorded.clone().next() else { return false };
-        cx.control.joining.contains(&cx.me)
-            && self.newest_epoch() >= Some(oldest.epoch)
+        self.newest_epoch() >= Some(oldest.epoch)
             && !recorded.any(|origin| seen.history.contains(origin))
     }
 

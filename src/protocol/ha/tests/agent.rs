@@ -226,9 +226,7 @@ fn a_restored_standby_is_no_evidence_of_what_was_committed() {
 fn a_directory_from_before_a_restore_has_no_wal_position() {
     let history = vec![origin(1, 0, 0), origin(2, 1, 50), origin(8, 7, 90)];
     let stale = Observation { history, ..standby(140) };
-    let mut control = epoch_ended(3, Mode::Async);
-    control.joining.insert(NodeId(2));
-    let mut bench = Bench::new(2, control);
+    let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
     bench.sees(10, stale.clone());
     finish(&mut bench, 12); // Completes `Detach`.
     bench.sees(20, stale);
