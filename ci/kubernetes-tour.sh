@@ -65,10 +65,10 @@ deploy() {
 # deploy_and_fail WORKLOAD REASON: the tool must not report success, and the workload's log must give the reason.
 deploy_and_fail() {
     if [[ $tool == helm ]]; then
-        ! helm upgrade --install db ./helm/pg-replica --values values.yaml --wait --timeout 20s &>>"$work/output"
+        ! helm upgrade --install db ./helm/pg-replica --values values.yaml --wait --timeout 30s &>>"$work/output"
     else
         helm template db ./helm/pg-replica --values values.yaml | kubectl apply --filename - >>"$work/output"
-        ! kubectl rollout status deployment/db-reconciler --timeout 20s &>>"$work/output"
+        ! kubectl rollout status deployment/db-reconciler --timeout 30s &>>"$work/output"
     fi || fail "$tool has reported success"
     (($# == 0)) || expect_log "$@"
 }
@@ -212,6 +212,16 @@ task_invalid_parameter() {
     edit '.parameters.work_mem = "plenty"'
     deploy_and_fail deployment/db-reconciler 'could not apply the settings'
     roll_back
+}
+
+task_read_only() {
+    stop_clients
+    edit '.parameters.default_transaction_read_only = "on"'
+    deploy_and_fail deployment/db-reconciler 'clients cannot write'
+    mv earlier.yaml values.yaml
+    deploy
+    start_clients
+    check_cluster
 }
 
 task_missing_image() {

@@ -28,8 +28,9 @@ spec:
             httpGet: {path: /readiness, port: 8008}
             periodSeconds: 1
             timeoutSeconds: 3
-            # Become ready after the members. Otherwise Helm stops waiting, and fails if one of them was restarting.
-            successThreshold: 4
+            # A new setting may block writes, which takes up to 5 s to notice and another 5 s to reach this pod. It also
+            # has to become ready after the members, because Helm stops waiting and fails if one of them was restarting.
+            successThreshold: 12
           env:
             - {name: CLUSTER_MEMBERS, value: {{ include "pg-replica.hosts" . | quote }}}
             - {name: CLUSTER_WITNESS, value: {{ include "pg-replica.witness" . }}}
