@@ -208,7 +208,7 @@ impl Agent {
         self.newest_epoch() == Some(Epoch::default()) && !self.has_adopted_copy()
     }
 
-    /// I3: whether the data directory has another cluster's epochs.
+    /// I3: whether the data directory has this cluster's database, but another cluster's epochs.
     ///
     /// A restore keeps the system identifier, but starts again at epoch 1. If a member brings a
     /// directory from epoch 7 of the original cluster, its position would outrank every real one.
@@ -218,7 +218,8 @@ impl Agent {
         let recorded = cx.control.history_of_current_version().iter();
         let mut recorded = recorded.filter(|origin| origin.epoch != Epoch::default());
         let Some(oldest) = recorded.clone().next() else { return false };
-        self.newest_epoch() >= Some(oldest.epoch)
+        seen.system_id == cx.control.system_id
+            && self.newest_epoch() >= Some(oldest.epoch)
             && !recorded.any(|origin| seen.history.contains(origin))
     }
 
