@@ -136,6 +136,7 @@ impl Reconciler<'_> {
         if !self.has_restarted {
             self.restart_pending(client).await?;
             self.has_restarted = true;
+            // The status is from before the restarts, so leave the verdict to the next round.
             bail!("checking the members");
         }
         check_members(&self.hosts, status)?;
@@ -217,6 +218,7 @@ impl Reconciler<'_> {
     }
 }
 
+/// Fetches the status, and fails if it may be stale or the cluster has never had a primary.
 async fn current_status(client: &ApiClient) -> Result<Status> {
     let status = client.status().await?;
     if let Some(why) = &status.raft_leader_unreachable {
@@ -307,6 +309,7 @@ fn check_members(hosts: &Hosts, status: &Status) -> Result<()> {
     Ok(())
 }
 
+/// Fails if the health checks say that clients cannot write.
 fn check_writes(status: &Status) -> Result<()> {
     match status.health.most_urgent() {
         Some(check) if status.health.verdict == Verdict::NoWrites => {

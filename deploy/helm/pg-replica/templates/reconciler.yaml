@@ -28,8 +28,8 @@ spec:
             httpGet: {path: /readiness, port: 8008}
             periodSeconds: 1
             timeoutSeconds: 3
-            # A new setting may block writes, which takes up to 5 s to notice and another 5 s to reach this pod. It also
-            # has to become ready after the members, because Helm stops waiting and fails if one of them was restarting.
+            # A new setting may block writes, which the members notice within 5 s, and this pod within another 5 s.
+            # The pod must also become ready last. Otherwise Helm stops waiting, and fails if a member was restarting.
             successThreshold: 12
           env:
             - {name: CLUSTER_MEMBERS, value: {{ include "pg-replica.hosts" . | quote }}}
