@@ -261,7 +261,9 @@ impl FaultInjector for World {
         };
         let is_witness = whole_host && !self.keeps_data(node);
         let is_covered = self.others_have_their_data(node) && !self.holds_single_copy(node);
-        if !(data.is_some() || is_witness) || !is_covered {
+        // A host from before its first start has no Raft store, and has to be replaced (I8).
+        let loses_store = whole_host && files.values().all(Vec::is_empty);
+        if !(data.is_some() || is_witness) || !is_covered || loses_store {
             return false;
         }
         // L5 has to know how much WAL the member had.
