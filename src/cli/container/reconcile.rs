@@ -309,14 +309,15 @@ fn check_members(hosts: &Hosts, status: &Status) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the health checks say that clients cannot write.
+/// Fails unless the health checks say that clients can write.
 fn check_writes(status: &Status) -> Result<()> {
-    match status.health.most_urgent() {
-        Some(check) if status.health.verdict == Verdict::NoWrites => {
-            bail!("clients cannot write: {check}\nHINT: {}", check.hint)
-        }
-        Some(_) | None => Ok(()),
-    }
+    let problem = match status.health.verdict {
+        Verdict::Ok | Verdict::Degraded => return Ok(()),
+        Verdict::NoWrites => "clients cannot write",
+        Verdict::Unknown => "it is unknown whether clients can write",
+    };
+    let check = status.health.most_urgent().context(problem)?;
+    bail!("{problem}: {check}\nHINT: {}", check.hint)
 }
 
 #[cfg(test)]
@@ -363,6 +364,14 @@ mod tests {
     fn no_member_is_removed_if_the_rest_would_have_no_majority() {
         let refusal = next("!db-0 !db-1 db-2 db-3 db-4").unwrap_err().to_string();
         assert!(refusal.contains("only 1 of the 3"), "{refusal}");
+    }
+
+    #[test]
+    fn an_unknown_verdict_does_not_count_as_writable() {
+        let mut status = status("db-0 db-1 db-2");
+        assert!(check_writes(&status).is_err());
+        status.health.verdict = Verdict::Degraded;
+        assert!(check_writes(&status).is_ok());
     }
 
     #[test]
