@@ -305,6 +305,8 @@ rules! {
     give_up_failing_rewind: RetryRewindForever,
     /// I3: a directory that was restored from a backup has no WAL position until it has caught up.
     distrust_restored_directory: ElectRestoredMember,
+    /// I7: a directory that is left over from before the cluster was restored has no WAL position.
+    discount_foreign_epochs: ElectLeftOverDirectory,
     /// A member reports a version of the settings only once it has applied that version's
     /// parameters, so that a rolling restart cannot overlook it.
     report_only_applied_settings: RestartBeforeSettingsApplied,

@@ -131,18 +131,21 @@ fn a_cluster_that_was_restored_to_a_time_before_a_switchover_can_fail_over() {
     assert_eq!(restored, Ok(point.content));
 }
 
-/// The epochs in such a directory are higher than those of the restored cluster.
+/// The epochs in such a directory are higher than those of the restored cluster. If the old cluster
+/// came from a restore too, the directory is also marked as adopted.
 #[test]
 #[ignore = "release check"]
 fn a_member_that_has_kept_its_data_directory_from_before_a_restore_is_not_elected() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    lose_all_hosts_and_restore(&mut cluster, &["--from", &storage.file]);
+    cluster.wait_for(Condition::Healthy);
     cluster.admin("switchover --yes");
     cluster.wait_for(Condition::Healthy);
-    archive_current_segment(&cluster);
+    let stanza = stanza_in(&cluster.admin("backup now"));
     cluster.stop(&cluster.running_members());
     (CLIENTS..=2).for_each(|host| cluster.destroy(host));
     fs::remove_dir_all(cluster.path(3, "state")).unwrap();
-    restore_on(&cluster, 1, &storage, &[]).expect("the restore succeeds");
+    restore_on(&cluster, 1, &storage, &["--stanza", &stanza]).expect("the restore succeeds");
     // Without these programs, n3 is as far behind as during the copy of a large database.
     cluster.start(&[3]);
     within(LIMIT, "n3 is running", || cluster.status(3).is_some());

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, SystemId, WalPosition};
-use pg_replica_protocol::postgres::{Process, ServerRole};
+use pg_replica_protocol::postgres::{Process, ServerRole, timeline_of_promotion};
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::Notify;
 
@@ -149,6 +149,17 @@ impl Server {
         let mut directory = if is_complete { foreign() } else { behind() };
         directory.is_adopted = true;
         directory.restored = (!is_complete).then(Restored::default);
+        self.0.state().directory = Some(directory);
+    }
+
+    /// Creates the directory of an earlier cluster's last primary, with the same system identifier.
+    /// It lacks the row that the restore has brought back.
+    pub fn create_left_over_directory(&self) {
+        let mut directory = Directory::new(FOREIGN_SYSTEM_ID, None, Epoch::default());
+        let timeline = timeline_of_promotion(directory.history(), Epoch(7));
+        directory.promote(Epoch(7), timeline, &[]);
+        directory.is_adopted = true;
+        directory.ever_started = true;
         self.0.state().directory = Some(directory);
     }
 

@@ -84,6 +84,7 @@ fn check_cluster(cluster: &Cluster) -> Result<(), Wrong> {
         ("no_vote", &cluster.no_vote),
         ("no_failover", &cluster.no_failover),
         ("existing_database", &cluster.existing),
+        ("left_over", &cluster.left_over),
         ("priorities", &cluster.priorities.keys().copied().collect()),
     ];
     for (key, nodes) in lists {
@@ -91,6 +92,10 @@ fn check_cluster(cluster: &Cluster) -> Result<(), Wrong> {
             return Err(Wrong::at(key, format!("this cluster has no data member {}", node.0)));
         }
     }
+    let has_other_copy =
+        !cluster.existing.is_empty() && cluster.existing.is_disjoint(&cluster.left_over);
+    let why = "`left_over` needs an `existing_database` on other members";
+    require(cluster.left_over.is_empty() || has_other_copy, "left_over", why)?;
     check_size(cluster.nodes - cluster.no_vote.len() as u64, cluster.witnesses)?;
     let mut free: BTreeSet<NodeId> = cluster.members().collect();
     if let Some(node) = cluster.zones.iter().flatten().find(|node| !free.remove(node)) {

@@ -91,6 +91,9 @@ pub struct Cluster {
     /// Whether that database was restored from a backup, so that clients wait for its first copy.
     #[serde(skip_serializing_if = "values::is_default")]
     pub restored: bool,
+    /// The members that have kept a data directory of the cluster that made that backup.
+    #[serde(skip_serializing_if = "values::is_default")]
+    pub left_over: BTreeSet<NodeId>,
     /// Timeouts and intervals.
     #[serde(rename = "*", with = "values::timing")]
     pub timing: Timing,
@@ -154,6 +157,7 @@ impl Default for Cluster {
             before_bootstrap: false,
             existing: BTreeSet::new(),
             restored: false,
+            left_over: BTreeSet::new(),
             timing,
             raft_heartbeat: Duration::from_millis(RAFT_HEARTBEAT_MS),
             raft_election_min: Duration::from_millis(RAFT_ELECTION_MS.0),

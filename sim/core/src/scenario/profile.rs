@@ -24,7 +24,7 @@ use super::template::{EventTemplate, alternatives, draw_number, draw_value};
 pub const GENERATOR: &str = include_str!("../../../../chaos/profiles/everything.toml");
 
 /// The keys of `[cluster]` whose value is a list, and not a choice.
-const LISTS: [&str; 4] = ["existing_database", "no_failover", "no_vote", "zones"];
+const LISTS: [&str; 5] = ["existing_database", "left_over", "no_failover", "no_vote", "zones"];
 
 /// A file is rejected if this many draws give no valid combination of settings.
 const DRAWS_MAX: usize = 50;

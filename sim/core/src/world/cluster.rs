@@ -259,6 +259,9 @@ impl World {
         if self.plan.cluster.existing.contains(&node) {
             server.create_existing_database(self.plan.cluster.existing.last() == Some(&node));
         }
+        if self.plan.cluster.left_over.contains(&node) {
+            server.create_left_over_directory();
+        }
         let runs_schedule = self.plan.schedules_switchover();
         let member = MemberHost {
             host,

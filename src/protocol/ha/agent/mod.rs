@@ -208,19 +208,24 @@ impl Agent {
         self.newest_epoch() == Some(Epoch::default()) && !self.has_adopted_copy()
     }
 
-    /// I3: whether the data directory has this cluster's database, but another cluster's epochs.
+    /// I7: whether the data directory has this cluster's database, but another cluster's epochs.
     ///
     /// A restore keeps the system identifier, but starts again at epoch 1. If a member brings a
     /// directory from epoch 7 of the original cluster, its position would outrank every real one.
     /// A directory of this cluster shares one of the recorded epochs, or is older than all of them.
+    /// While none is recorded, it at least has no epoch that the cluster has yet to reach.
     fn has_foreign_epochs(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.last() else { return false };
         let recorded = cx.control.history_of_current_version().iter();
         let mut recorded = recorded.filter(|origin| origin.epoch != Epoch::default());
-        let Some(oldest) = recorded.clone().next() else { return false };
-        seen.system_id == cx.control.system_id
-            && self.newest_epoch() >= Some(oldest.epoch)
-            && !recorded.any(|origin| seen.history.contains(origin))
+        let is_foreign = match recorded.clone().next() {
+            Some(oldest) => {
+                self.newest_epoch() >= Some(oldest.epoch)
+                    && !recorded.any(|origin| seen.history.contains(origin))
+            }
+            None => self.newest_epoch() > Some(cx.epoch()),
+        };
+        is_foreign && seen.system_id == cx.control.system_id && cx.rules.discount_foreign_epochs()
     }
 
     /// Whether the data directory's WAL position can be compared with those of the other members.

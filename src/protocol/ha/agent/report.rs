@@ -53,7 +53,8 @@ impl Agent {
             observed: seen.is_some(),
             system_id: seen.and_then(|seen| seen.system_id),
             created_by: seen.and_then(|seen| seen.created_by),
-            may_be_first: seen.is_some_and(|it| it.is_adopted && it.is_usable() && !it.restored),
+            may_be_first: seen.is_some_and(|it| it.is_adopted && it.is_usable() && !it.restored)
+                && !self.has_foreign_epochs(cx),
             checked_upgrade: self.checked_upgrade(),
             process: seen.map_or(Process::Down { clean: true }, |seen| seen.process),
             role: seen.map_or(ServerRole::Standby, |seen| seen.role),
