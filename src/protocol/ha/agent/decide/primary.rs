@@ -56,7 +56,8 @@ impl Situation<'_> {
             let damage = seen.damage().map(|why| why.text(Audience::Public));
             return self.step_down(damage.unwrap_or("it has to be rewound"));
         }
-        if agent.has_other_system_id(cx) {
+        // Before the first promotion, the cluster may not have a system identifier to compare with.
+        if agent.has_other_system_id(cx) || agent.is_of_other_cluster(cx) {
             return self.step_down("its data directory belongs to another cluster");
         }
         // I1: an operator may have run `force-quorum` elsewhere while this host was powered off.
