@@ -208,7 +208,7 @@ impl Agent {
         self.newest_epoch() == Some(Epoch::default()) && !self.has_adopted_copy()
     }
 
-    /// I7: whether the data directory has this cluster's database, but another cluster's epochs.
+    /// I7: whether the data directory has another cluster's epochs.
     ///
     /// A restore keeps the system identifier, but starts again at epoch 1. If a member brings a
     /// directory from epoch 7 of the original cluster, its position would outrank every real one.
@@ -220,12 +220,13 @@ impl Agent {
         let mut recorded = recorded.filter(|origin| origin.epoch != Epoch::default());
         let is_foreign = match recorded.clone().next() {
             Some(oldest) => {
-                self.newest_epoch() >= Some(oldest.epoch)
+                seen.system_id == cx.control.system_id
+                    && self.newest_epoch() >= Some(oldest.epoch)
                     && !recorded.any(|origin| seen.history.contains(origin))
             }
             None => self.newest_epoch() > Some(cx.epoch()),
         };
-        is_foreign && seen.system_id == cx.control.system_id && cx.rules.discount_foreign_epochs()
+        is_foreign && cx.rules.discount_foreign_epochs()
     }
 
     /// Whether the data directory's WAL position can be compared with those of the other members.
