@@ -548,12 +548,8 @@ impl Core {
         if on && state.directory.is_none() && state.tool.is_none() {
             state.directory = Some(foreign());
         }
-        if !on
-            && state
-                .directory
-                .as_ref()
-                .is_some_and(|directory| directory.system_id == FOREIGN_SYSTEM_ID)
-        {
+        let is_foreign = |it: &Directory| it.system_id == FOREIGN_SYSTEM_ID && !it.is_adopted;
+        if !on && state.directory.as_ref().is_some_and(is_foreign) {
             state.end_tool();
             self.end_process(state, Ending { clean: false, by: "removal of its data directory" });
             state.directory = None;
