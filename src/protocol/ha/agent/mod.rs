@@ -219,6 +219,7 @@ impl Agent {
         let recorded = cx.control.history_of_current_version().iter();
         let mut recorded = recorded.filter(|origin| origin.epoch != Epoch::default());
         let is_foreign = match recorded.clone().next() {
+            // A directory that is being upgraded has a new system identifier and a new history.
             Some(oldest) => {
                 seen.system_id == cx.control.system_id
                     && self.newest_epoch() >= Some(oldest.epoch)

@@ -31,10 +31,11 @@ impl Situation<'_> {
             }
             return NextStep::Run(base_backup(primary, cx));
         }
-        // An unmanaged directory's WAL cannot be compared with ours, so the directory is replaced.
+        // A directory without our epochs is replaced, because its WAL cannot be compared with ours.
         // Directories from other clusters were rejected earlier, so a different system identifier
         // here indicates a failed bootstrap.
         let needs_base_backup = agent.has_other_system_id(cx)
+            || agent.has_foreign_epochs(cx)
             || seen.damage().is_some()
             || agent.directory.needs_base_backup(cx.now)
             || agent.is_requested(MemberRequest::Reinitialize)
