@@ -540,7 +540,7 @@ fn a_primary_of_an_unrecorded_epoch_is_fenced() {
 fn the_first_primary_may_take_long_to_create_its_database() {
     let mut control = bootstrapped(3, Mode::QuorumSync);
     elect(&mut control, 1, &[]);
-    let made = down(true, primary(&control, 100));
+    let made = Observation { created_by: Some(control.id), ..down(true, primary(&control, 100)) };
     let mut bench = Bench::new(1, control);
     hears_leader(&mut bench, 1_000, 2);
     renew_lease(&mut bench, 1_000, 1_005, 1);
