@@ -105,6 +105,7 @@ jobs:
           path: bin
       - run: |
           chmod +x bin/sim
+          # shellcheck disable=SC2034 # The command from the matrix uses it.
           SEEDS=${GITHUB_RUN_NUMBER}000000000..${GITHUB_RUN_NUMBER}999999999
           echo '```' >>"$GITHUB_STEP_SUMMARY"
           bin/sim ${{ matrix.command }} --jobs "$(nproc)" 2>&1 | tee log
