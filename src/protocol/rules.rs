@@ -416,6 +416,11 @@ rules! {
     end_outage_on_evidence: EndOutageOnGuess,
     /// R7: a new Raft leader extends its own measurement of an outage by that of its predecessor.
     extend_inherited_outage: ForgetInheritedOutage,
+    /// R7: the primary reports a time without a lease, which no Raft leader may have seen.
+    report_lease_lapse: ConcealLeaseLapse,
+    /// R7: if an outage has ended at some point between two distant reports, its duration is only
+    /// an upper bound.
+    mark_unseen_end_of_outage: TrustUnseenEndOfOutage,
     /// I12: before retrying a request, a router checks whether the first attempt committed
     /// anything.
     ask_what_was_committed: RepeatWithoutAsking,

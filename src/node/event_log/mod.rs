@@ -243,6 +243,7 @@ mod tests {
                     member: "n3".into(),
                     outage: 3,
                     up_ms: 100,
+                    accuracy: pg_replica_protocol::control::Accuracy::AtMost,
                     overrun: None,
                 },
             ),
@@ -250,6 +251,7 @@ mod tests {
         let tables = tables(&history);
         let outages: Vec<&Value> = tables.of(&OUTAGES).collect();
         assert_eq!(outages.len(), 1);
+        assert_eq!(outages[0]["accuracy"], "at most", "its start was measured, but not its end");
         assert_eq!(outages[0]["began_at"], "1970-01-01T00:00:02.4Z");
         assert_eq!(outages[0]["ended_at"], "1970-01-01T00:00:07.9Z");
         assert_eq!(

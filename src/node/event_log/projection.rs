@@ -109,15 +109,15 @@ impl Projection for ClusterHistory {
             ClusterEvent::WritesStopped { member, reason, planned, down } => {
                 begin_outage(rows, OutageRow::begun(event, member, reason, planned, down))
             }
-            ClusterEvent::WritesResumed { member, outage, up_ms, overrun } => {
+            ClusterEvent::WritesResumed { member, outage, up_ms, accuracy, overrun } => {
                 let id = Uuid::from_u64_pair(epoch.history, outage);
                 if let Some(reason) = overrun {
                     mark_unplanned(rows, id, reason)?;
                 }
                 let newest = newest(rows, id)?;
                 let at = at - Duration::from_millis(up_ms);
-                end_outage(rows, id, at, Some(&member))?;
-                end_outage(rows, newest.outage_id, at, Some(&member))
+                end_outage(rows, id, at, accuracy, Some(&member))?;
+                end_outage(rows, newest.outage_id, at, accuracy, Some(&member))
             }
             ClusterEvent::RequestSubmitted { id, request, by, outcome, message } => {
                 let ended_at = (outcome != "in progress").then_some(at);
@@ -170,7 +170,7 @@ fn begin_primary(rows: &mut Rows, primary: PrimaryRow) -> Result<(), Stop> {
 
 fn begin_outage(rows: &mut Rows, outage: OutageRow) -> Result<(), Stop> {
     let newest = newest(rows, outage.id)?;
-    end_outage(rows, newest.outage_id, outage.began_at, None)?;
+    end_outage(rows, newest.outage_id, outage.began_at, Accuracy::Measured, None)?;
     rows.put(&NEWEST, NewestRow { outage_id: outage.id, ..newest })?;
     rows.put(&OUTAGES, outage)
 }
@@ -185,12 +185,14 @@ fn end_outage(
     rows: &mut Rows,
     id: Uuid,
     at: OffsetDateTime,
+    accuracy: Accuracy,
     next_primary: Option<&str>,
 ) -> Result<(), Stop> {
     let outage = rows.get::<OutageRow>(&OUTAGES, id)?;
     let Some(mut outage) = outage.filter(|outage| outage.ended_at.is_none()) else { return Ok(()) };
     // Clock skew between hosts must not produce a negative duration.
     outage.ended_at = Some(at.max(outage.began_at));
+    outage.accuracy = outage.accuracy.and(accuracy);
     outage.next_primary = next_primary.map(str::to_owned);
     rows.put(&OUTAGES, outage)
 }

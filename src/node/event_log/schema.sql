@@ -23,7 +23,7 @@ CREATE TABLE replica.outages (
     next_primary text,
     accuracy text
 );
-COMMENT ON COLUMN replica.outages.accuracy IS 'whether the duration is measured, or only a bound: at least, or at most';
+COMMENT ON COLUMN replica.outages.accuracy IS 'how well the duration is known: measured, at least, at most, or about';
 COMMENT ON TABLE replica.outages IS 'periods in which no client could commit; ended_at is null while the outage is ongoing';
 
 CREATE TABLE replica.requests (

@@ -18,7 +18,7 @@ use super::NodeEnv;
 use super::context::NodeContext;
 use super::node::NodeLoop;
 use super::polling::{forced_quorums, identity};
-use super::postgres::{GuardCommand, QueuedOperation, observe, run_check};
+use super::postgres::{GuardCommand, QueuedOperation, observe, pass_lease_to_fence, run_check};
 use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
 
@@ -46,6 +46,9 @@ impl<E: NodeEnv> NodeLoop<E> {
             }
             Action::DisarmGuard { epoch } => {
                 self.queue_guard_command(GuardCommand::Disarm { epoch })
+            }
+            Action::PassLeaseToFence { lease, logins_wait_until } => {
+                pass_lease_to_fence(&context, lease, logins_wait_until);
             }
             Action::StopCommits { epoch } => {
                 context.env.postgres().into_iter().for_each(|it| it.stop_commits(epoch));

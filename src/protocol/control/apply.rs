@@ -132,8 +132,8 @@ impl ControlState {
             }
             Command::NoteKnownWal { epoch, known } => self.note_known_wal(*epoch, known),
             Command::WritesStopped { epoch, why, down } => self.writes_stopped(*epoch, why, *down),
-            Command::WritesResumed { epoch, up_ms, absent } => {
-                self.writes_resumed(*epoch, *up_ms, absent, at)
+            Command::WritesResumed { epoch, up_ms, accuracy, absent } => {
+                self.writes_resumed(*epoch, *up_ms, *accuracy, absent, at)
             }
             Command::Operate { id, request, by } => {
                 return self.operate(*id, request, by.as_ref(), at, rules);

@@ -16,7 +16,7 @@ use crate::ids::{CommandId, Epoch, Lsn, NodeId, SystemId, UnixTime, WalPosition}
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
 use super::access::{Author, Grant};
-use super::outage::Downtime;
+use super::outage::{Accuracy, Downtime};
 use super::release::Release;
 use super::settings::{Settings, SettingsChange};
 use super::state::{Member, RequestOutcome};
@@ -447,6 +447,9 @@ pub enum Command {
         epoch: Epoch,
         /// How long ago writes resumed.
         up_ms: u64,
+        /// [`Accuracy::AtMost`] if writes may have resumed earlier.
+        #[serde(default, skip_serializing_if = "Accuracy::is_measured")]
+        accuracy: Accuracy,
         /// The voters that have been down since the outage began. This is used only if a switchover
         /// caused the outage.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

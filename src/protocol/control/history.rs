@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Epoch, UnixTime};
 use crate::rules::Rules;
 
-use super::outage::Downtime;
+use super::outage::{Accuracy, Downtime};
 use super::state::{ControlState, RequestOutcome};
 
 /// Maximum number of entries buffered while the event log cannot be written. If older entries are
@@ -101,6 +101,9 @@ pub enum ClusterEvent {
         /// The number of the entry that recorded the start of the outage.
         outage: u64,
         up_ms: u64,
+        /// [`Accuracy::AtMost`] if the outage may have ended earlier.
+        #[serde(default, skip_serializing_if = "Accuracy::is_measured")]
+        accuracy: Accuracy,
         /// If a planned outage lasts too long, it is reclassified as unplanned. This field then
         /// gives the cause.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -150,6 +153,19 @@ impl ControlState {
     #[must_use]
     pub fn last_event(&self) -> u64 {
         self.history.back().map_or(0, |last| last.number)
+    }
+
+    /// The number of the latest entry that began or ended an outage, or zero if there is none.
+    pub(crate) fn last_outage_event(&self) -> u64 {
+        let entry = self.history.iter().rfind(|entry| {
+            matches!(
+                entry.event,
+                ClusterEvent::WritesStopped { .. }
+                    | ClusterEvent::WritesResumed { .. }
+                    | ClusterEvent::EpochEnded { .. }
+            )
+        });
+        entry.map_or(0, |entry| entry.number)
     }
 
     /// How many of the latest epochs have ended within seconds of their election.

@@ -43,20 +43,23 @@ impl Downtime {
     }
 }
 
-/// How well the start of an outage is known.
+/// How well the duration of an outage is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Accuracy {
-    /// The start is known to within the interval between two reports.
+    /// It is known to within the interval between two reports.
     #[default]
     #[serde(rename = "measured")]
     Measured,
     /// The outage may have begun earlier, because no remaining member saw its start.
     #[serde(rename = "at least")]
     AtLeast,
-    /// The outage may have begun later. The primary may have kept committing without the other
-    /// members noticing, or its clients may have been idle.
+    /// The outage may have begun later or ended earlier. The primary may have been committing
+    /// without the other members noticing, or its clients may have been idle.
     #[serde(rename = "at most")]
     AtMost,
+    /// The outage may have both begun and ended earlier.
+    #[serde(rename = "about")]
+    About,
 }
 
 impl Accuracy {
@@ -64,6 +67,16 @@ impl Accuracy {
     #[must_use]
     pub fn is_measured(&self) -> bool {
         *self == Self::Measured
+    }
+
+    /// Combines the accuracy of an outage's start with that of its end.
+    #[must_use]
+    pub fn and(self, end: Self) -> Self {
+        match (self, end) {
+            (Self::Measured, other) | (other, Self::Measured) => other,
+            (start, end) if start == end => start,
+            _ => Self::About,
+        }
     }
 }
 
@@ -169,6 +182,7 @@ impl ControlState {
         &mut self,
         epoch: Epoch,
         up_ms: u64,
+        accuracy: Accuracy,
         absent: &BTreeSet<NodeId>,
         at: UnixTime,
     ) -> Result<(), Refusal> {
@@ -179,7 +193,9 @@ impl ControlState {
             Writes::NotYet => {}
             Writes::Stopped { entry: outage, .. } => {
                 let what = format!("clients can write on {member}");
-                self.note(ClusterEvent::WritesResumed { member, outage, up_ms, overrun }, what);
+                let event =
+                    ClusterEvent::WritesResumed { member, outage, up_ms, accuracy, overrun };
+                self.note(event, what);
             }
         }
         Ok(())

@@ -95,6 +95,13 @@ pub enum Action {
         /// The epoch whose deadline should be cleared.
         epoch: Epoch,
     },
+    /// Pass a lease that the guard has already accepted to the commit fence.
+    PassLeaseToFence {
+        /// The current lease.
+        lease: Lease,
+        /// Until when new logins wait for a renewal, once the lease has expired.
+        logins_wait_until: Moment,
+    },
     /// Make the commit fence refuse commits for the rest of the epoch, even under a valid lease.
     /// This takes effect before any later action starts.
     StopCommits {
@@ -306,6 +313,9 @@ impl fmt::Display for Action {
                 write!(f, "arm the guard for epoch {} until {deadline}", lease.epoch.0)
             }
             Self::DisarmGuard { epoch } => write!(f, "disarm the guard for epoch {}", epoch.0),
+            Self::PassLeaseToFence { lease, .. } => {
+                write!(f, "pass the lease for epoch {} to the commit fence", lease.epoch.0)
+            }
             Self::StopCommits { epoch } => write!(f, "stop commits in epoch {}", epoch.0),
             Self::SendHeartbeat { to, promise: true, ask: Ask::Renewal(epoch), .. } => {
                 write!(f, "ask {to} to promise the lease for epoch {}", epoch.0)

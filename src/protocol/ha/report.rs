@@ -184,9 +184,9 @@ pub struct Report {
     /// Time since this primary was last seen accepting connections; zero if it has not accepted any
     /// in this epoch.
     pub down_ms: u64,
-    /// Set if a Raft leader told this primary about an outage that is still missing from the
-    /// history. The first value is the reported duration, and the second is the age of that report.
-    /// Both are in milliseconds.
+    /// Set if this primary knows of an outage that is still missing from the history: a Raft leader
+    /// has told it of one, or its lease has lapsed. The first value is the duration, and the second
+    /// is the time since its end. Both are in milliseconds.
     pub unrecorded_outage: Option<(u64, u64)>,
     /// Time since a client last committed through the PostgreSQL port, or since the node started.
     pub idle_ms: u64,

@@ -2,7 +2,7 @@
 //!
 //! **Check.** Every time without a commit must appear in the history, and vice versa. An outage
 //! that is marked "at least" may have begun earlier, and one that is marked "at most" may have
-//! begun later. The bound itself must hold.
+//! begun later or ended earlier. The bound itself must hold. "About" combines the two.
 //!
 //! The simulator (`world::outages`) and `chaos explore` both use this check. Each supplies the
 //! times of the commits, for one *round*: from a fault until the cluster has recovered.
@@ -72,7 +72,7 @@ pub fn history_error(
     commits: CommitTimes<'_>,
 ) -> Option<(Duration, String)> {
     let longest = |(span, accuracy): &(Span, Accuracy)| match accuracy {
-        Accuracy::AtLeast => Span { from: span.from.min(round.from), ..*span },
+        Accuracy::AtLeast | Accuracy::About => Span { from: span.from.min(round.from), ..*span },
         Accuracy::Measured | Accuracy::AtMost => *span,
     };
     let reported: Vec<Span> = history.iter().map(longest).collect();
@@ -95,7 +95,8 @@ pub fn history_error(
             format!("no client could write for {length}, and the history has {known} of that");
         return Some((gap.from, what));
     }
-    let certain = history.iter().filter(|(_, accuracy)| *accuracy != Accuracy::AtMost);
+    let certain =
+        history.iter().filter(|(_, it)| matches!(it, Accuracy::Measured | Accuracy::AtLeast));
     let mut in_round =
         certain.map(|(span, _)| *span).filter(|it| !round.covered_by(&[*it]).is_zero());
     let invented = in_round.find(|it| is_off(*it, &outages_in(commits.ordinary, *it)))?;

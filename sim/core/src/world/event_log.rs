@@ -115,6 +115,7 @@ impl EventLog {
             | Action::Check { .. }
             | Action::ArmGuard { .. }
             | Action::DisarmGuard { .. }
+            | Action::PassLeaseToFence { .. }
             | Action::StopCommits { .. }
             | Action::SendHeartbeat { .. }
             | Action::ConfirmLeadership { .. }

@@ -304,6 +304,7 @@ impl MemberObserver {
             | Action::Check { .. }
             | Action::ArmGuard { .. }
             | Action::DisarmGuard { .. }
+            | Action::PassLeaseToFence { .. }
             | Action::StopCommits { .. }
             | Action::SendHeartbeat { .. }
             | Action::RequestReport { .. }
@@ -360,6 +361,7 @@ fn action_has_line(action: &Action) -> bool {
         Action::Observe { .. }
         | Action::Check { .. }
         | Action::ArmGuard { .. }
+        | Action::PassLeaseToFence { .. }
         | Action::SendHeartbeat { .. }
         | Action::RequestReport { .. }
         | Action::ConfirmLeadership { .. }

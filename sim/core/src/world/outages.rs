@@ -223,18 +223,18 @@ fn outages_in(history: &[HistoryEntry]) -> Vec<(Span, Accuracy)> {
     let mut open: Option<(Duration, Accuracy)> = None;
     for entry in history {
         let before = |ms: u64| time_of(entry).saturating_sub(Duration::from_millis(ms));
-        let (at, next) = if let ClusterEvent::WritesStopped { down, .. }
-        | ClusterEvent::EpochEnded { down, begins_outage: true, .. } =
-            entry.event
-        {
-            (before(down.ms), Some((before(down.ms), down.accuracy)))
-        } else if let ClusterEvent::WritesResumed { up_ms, .. } = entry.event {
-            (before(up_ms), None)
-        } else {
-            continue;
-        };
+        let (at, end_accuracy, next) =
+            if let ClusterEvent::WritesStopped { down, .. }
+            | ClusterEvent::EpochEnded { down, begins_outage: true, .. } = entry.event
+            {
+                (before(down.ms), Accuracy::Measured, Some((before(down.ms), down.accuracy)))
+            } else if let ClusterEvent::WritesResumed { up_ms, accuracy, .. } = entry.event {
+                (before(up_ms), accuracy, None)
+            } else {
+                continue;
+            };
         if let Some((from, accuracy)) = std::mem::replace(&mut open, next) {
-            outages.push((Span { from, to: at.max(from) }, accuracy));
+            outages.push((Span { from, to: at.max(from) }, accuracy.and(end_accuracy)));
         }
     }
     outages

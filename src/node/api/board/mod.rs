@@ -282,6 +282,7 @@ impl StatusBoard {
                 | Action::Check { .. }
                 | Action::ArmGuard { .. }
                 | Action::DisarmGuard { .. }
+                | Action::PassLeaseToFence { .. }
                 | Action::StopCommits { .. }
                 | Action::SendHeartbeat { .. }
                 | Action::ConfirmLeadership { .. }

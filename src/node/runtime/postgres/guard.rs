@@ -31,12 +31,8 @@ pub(crate) async fn drive_guard<E: NodeEnv>(
                 let ok = guard.arm(GuardDeadline { epoch, deadline, until }).await.is_ok();
                 // The core may use the lease only after the guard has started enforcing it.
                 context.send_event(Event::GuardArmed { id, lease, ok }).await;
-                if ok && let Some(postgres) = context.env.postgres().cloned() {
-                    // Use a separate task, because PostgreSQL may hang. Errors are ignored, since
-                    // there is nothing to extend if PostgreSQL is down.
-                    context.spawn(async move {
-                        drop(postgres.extend_lease(epoch, until, logins_wait_until).await);
-                    });
+                if ok {
+                    pass_lease_to_fence(&context, lease, logins_wait_until);
                 }
             }
             (GuardCommand::Arm { id, lease, .. }, None) => {
@@ -47,4 +43,17 @@ pub(crate) async fn drive_guard<E: NodeEnv>(
             (GuardCommand::Disarm { .. }, None) => {}
         }
     }
+}
+
+/// Uses a separate task, because PostgreSQL may hang. Errors are ignored, since there is nothing to
+/// extend if PostgreSQL is down.
+pub(crate) fn pass_lease_to_fence<E: NodeEnv>(
+    context: &NodeContext<E>,
+    lease: Lease,
+    logins_wait_until: Moment,
+) {
+    let Some(postgres) = context.env.postgres().cloned() else { return };
+    context.spawn(async move {
+        drop(postgres.extend_lease(lease.epoch, lease.until, logins_wait_until).await);
+    });
 }

@@ -24,7 +24,7 @@ use crate::env::{Clock, Guard, Postgres};
 use super::NodeEnv;
 use super::context::NodeContext;
 
-pub(super) use guard::{GuardCommand, drive_guard};
+pub(super) use guard::{GuardCommand, drive_guard, pass_lease_to_fence};
 use operations::{OperationQueue, no_postgres, outcome_of};
 pub(super) use operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
 pub(super) use record_history::{WrittenHistory, record_history};

@@ -4,11 +4,12 @@
 
 use std::time::Duration;
 
+use crate::control::Writes;
 use crate::ids::{ActionId, Epoch, Moment, NodeId};
 
 use super::Agent;
 use super::decide::limits::answer_limit;
-use super::role_state::{LeaderDowntime, RoleState};
+use super::role_state::{KnownDowntime, RoleState};
 use crate::ha::action::Action;
 use crate::ha::context::Context;
 use crate::ha::event::{Ask, HeartbeatReply};
@@ -113,15 +114,10 @@ impl Agent {
             let is_first = reply.heard && primary.downtime_from_leader.is_none();
             let duration = Duration::from_millis(reply.down_ms);
             // A new Raft leader knows only the part of the outage that it has seen itself.
-            let knows_more = primary.downtime_from_leader.is_some_and(|known| {
-                known.last_event == cx.control.last_event() && known.duration > duration
-            });
+            let known = primary.downtime_from_leader;
+            let knows_more = known.is_some_and(|known| known.outweighs(duration, cx));
             if (reply.down_ms > 0 && !knows_more) || is_first {
-                primary.downtime_from_leader = Some(LeaderDowntime {
-                    duration,
-                    received_at: cx.now,
-                    last_event: cx.control.last_event(),
-                });
+                primary.downtime_from_leader = Some(KnownDowntime::until_now(duration, cx));
             }
         }
         if reply.heard {
@@ -159,10 +155,11 @@ impl Agent {
     }
 
     /// Passes the lease to the commit fence as soon as the server becomes writable. Otherwise the
-    /// first commit would have to wait for the next renewal.
-    pub(super) fn rearm_guard(&self, epoch: Epoch, cx: &mut Context) {
+    /// first commit would have to wait for the next renewal, although the reports show a lease.
+    pub(super) fn pass_lease_to_fence(&self, epoch: Epoch, cx: &mut Context) {
         if let Some(lease) = self.lease.filter(|lease| lease.epoch == epoch) {
-            arm_guard(lease, cx);
+            let logins_wait_until = logins_wait_until(lease, cx);
+            cx.actions.push(Action::PassLeaseToFence { lease, logins_wait_until });
         }
     }
 
@@ -181,8 +178,22 @@ impl Agent {
     /// Adopts the lease, unless the agent already holds a later one.
     pub(crate) fn take_lease(&mut self, lease: Lease, cx: &mut Context) {
         if self.lease.is_none_or(|old| (lease.epoch, lease.until) > (old.epoch, old.until)) {
+            self.note_lease_lapse(cx);
             self.lease = Some(lease);
             cx.timers.set(Timer::LeaseEnd, lease.until);
+        }
+    }
+
+    /// R7: before a renewal, notes how long the previous lease has been expired.
+    fn note_lease_lapse(&mut self, cx: &Context) {
+        let RoleState::Primary(primary) = &mut self.state else { return };
+        let Some(previous) = self.lease.filter(|lease| lease.epoch == cx.epoch()) else { return };
+        let duration = cx.now.since(previous.until);
+        let is_news = !duration.is_zero()
+            && cx.control.writes == Writes::Possible
+            && !primary.lease_lapse.is_some_and(|known| known.outweighs(duration, cx));
+        if is_news && cx.rules.report_lease_lapse() {
+            primary.lease_lapse = Some(KnownDowntime::until_now(duration, cx));
         }
     }
 }
@@ -190,8 +201,12 @@ impl Agent {
 fn arm_guard(lease: Lease, cx: &mut Context) {
     let id = cx.next_action_id();
     let deadline = lease.guard_at(cx.timing());
-    // No successor can exist before then, so a client has nowhere else to go.
-    let renewed_at = lease.until.before(Duration::from_millis(cx.control.lease_ms()));
-    let logins_wait_until = renewed_at + cx.timing().suspect();
+    let logins_wait_until = logins_wait_until(lease, cx);
     cx.actions.push(Action::ArmGuard { id, lease, deadline, logins_wait_until });
+}
+
+/// No successor can exist before this time, so a client has nowhere else to go.
+fn logins_wait_until(lease: Lease, cx: &Context) -> Moment {
+    let renewed_at = lease.until.before(Duration::from_millis(cx.control.lease_ms()));
+    renewed_at + cx.timing().suspect()
 }

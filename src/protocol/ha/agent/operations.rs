@@ -142,10 +142,10 @@ impl Agent {
             Operation::Start(how) => {
                 self.directory.shutdown_interrupted = false;
                 if let StartMode::Primary { epoch, .. } = how {
-                    self.rearm_guard(*epoch, cx);
+                    self.pass_lease_to_fence(*epoch, cx);
                 }
             }
-            Operation::Promote(sync) => self.rearm_guard(sync.epoch, cx),
+            Operation::Promote(sync) => self.pass_lease_to_fence(sync.epoch, cx),
             Operation::Stop(_) => self.note_stopped(cx.now),
             Operation::Purge => {
                 self.member_requests.remove(&MemberRequest::Purge);

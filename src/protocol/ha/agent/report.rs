@@ -142,11 +142,11 @@ impl Agent {
     }
 
     fn unrecorded_outage(&self, cx: &Context) -> Option<(u64, u64)> {
-        let downtime = self.state.primary()?.downtime_from_leader?;
-        if downtime.last_event != cx.control.last_event() || downtime.duration.is_zero() {
-            return None;
-        }
-        Some((millis(downtime.duration), millis(cx.now.since(downtime.received_at))))
+        let primary = self.state.primary()?;
+        let known = primary.downtime_from_leader.into_iter().chain(primary.lease_lapse);
+        let unrecorded = known.filter(|it| it.is_unrecorded(cx) && !it.duration.is_zero());
+        let longest = unrecorded.max_by_key(|it| it.duration)?;
+        Some((millis(longest.duration), millis(cx.now.since(longest.until))))
     }
 
     /// The problems that prevent this member from performing its assigned role.

@@ -38,18 +38,38 @@ pub(crate) struct PrimaryState {
     pub(super) start_was_too_slow: bool,
     /// When PostgreSQL was last seen accepting clients under a valid lease.
     pub(super) last_served: Option<Moment>,
-    pub(super) downtime_from_leader: Option<LeaderDowntime>,
+    /// How long the primary has been out of service according to the Raft leader. A node that has
+    /// restarted has no other way to find out.
+    pub(super) downtime_from_leader: Option<KnownDowntime>,
+    /// The longest time between two leases since the history last recorded an outage. No Raft
+    /// leader may have seen it, because the voters can renew a lease before a report gets through.
+    pub(super) lease_lapse: Option<KnownDowntime>,
     pub(super) step_down: Option<GracefulStepDown>,
 }
 
-/// How long the primary has been out of service according to the Raft leader. A node that has
-/// restarted has no other way to find out.
+/// A period in which clients could not commit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LeaderDowntime {
+pub(super) struct KnownDowntime {
     pub(super) duration: Duration,
-    pub(super) received_at: Moment,
-    /// The number of the latest history entry when the leader's reply arrived.
-    pub(super) last_event: u64,
+    /// When the primary learned of it. The period lasted until at least then.
+    pub(super) until: Moment,
+    /// The history's latest entry about an outage at that time.
+    last_outage_event: u64,
+}
+
+impl KnownDowntime {
+    pub(super) fn until_now(duration: Duration, cx: &Context) -> Self {
+        Self { duration, until: cx.now, last_outage_event: cx.control.last_outage_event() }
+    }
+
+    pub(super) fn is_unrecorded(&self, cx: &Context) -> bool {
+        self.last_outage_event == cx.control.last_outage_event()
+    }
+
+    /// Whether this is still missing from the history, and is longer than `duration`.
+    pub(super) fn outweighs(&self, duration: Duration, cx: &Context) -> bool {
+        self.is_unrecorded(cx) && self.duration > duration
+    }
 }
 
 #[derive(Debug, Default)]
@@ -150,7 +170,7 @@ impl PrimaryState {
     pub(super) fn down_ms(&self, now: Moment) -> u64 {
         match (self.last_served, self.downtime_from_leader) {
             (Some(last_served), _) => millis(now.since(last_served)),
-            (None, Some(downtime)) => millis(downtime.duration + now.since(downtime.received_at)),
+            (None, Some(downtime)) => millis(downtime.duration + now.since(downtime.until)),
             (None, None) => 0,
         }
     }

@@ -1,7 +1,7 @@
 //! Measures outages. An outage is a period during which clients cannot connect or cannot commit.
 //!
-//! The measurements are used only for the history and for `status`. Where the start of an outage
-//! cannot be known, it is recorded as a bound ([`Accuracy`]).
+//! The measurements are used only for the history and for `status`. Where the start or end of an
+//! outage cannot be known, it is recorded as a bound ([`Accuracy`]).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -26,6 +26,8 @@ const RECORD_AFTER: Duration = Duration::from_secs(2);
 /// Outages that resolve on their own in less than this time are not recorded. Reports are too
 /// infrequent to measure them.
 const OUTAGE_MIN: Duration = Duration::from_millis(250);
+/// If the report that ends an outage is this much overdue, the outage may have ended well before.
+const END_ERROR_MAX: Duration = Duration::from_millis(500);
 /// If successive Raft leaders see outages that are at most this far apart, we assume that they have
 /// seen the same outage.
 const LEADER_CHANGE_MAX: Duration = Duration::from_secs(2);
@@ -49,9 +51,11 @@ pub(super) struct OutageMeter {
     /// When clients became able to commit. This is `None` during an outage and before the first
     /// report.
     open_since: Option<Moment>,
+    /// When an outage was last certain.
+    closed_at: Moment,
     /// The ongoing outage, or a finished one that has not been recorded yet.
     outage: Option<Outage>,
-    /// The end time of an outage that was inherited from the previous Raft leader.
+    /// The end time of an outage that only the primary knew of.
     inherited_end: Option<Moment>,
     /// Where the primary's WAL ended when it was last evident that it could not commit.
     blocked_at: Lsn,
@@ -104,7 +108,7 @@ enum OutageCause {
     NoLogin,
     #[display("pg_replica on the primary is not responding, and automatic failover is paused")]
     SilentInPause,
-    #[display("commits stopped, but the previous Raft leader could not record the cause")]
+    #[display("commits stopped at a time when no Raft leader could record the cause")]
     Inherited,
 }
 
@@ -165,7 +169,7 @@ impl Coordinator {
 
 impl OutageMeter {
     pub(super) fn new(now: Moment, rules: Rules) -> Self {
-        Self { rules, heard_at: now, received_at: now, ..Self::default() }
+        Self { rules, heard_at: now, received_at: now, closed_at: now, ..Self::default() }
     }
 
     /// Records that a standby had contact with the primary's PostgreSQL server.
@@ -179,7 +183,8 @@ impl OutageMeter {
     pub(super) fn note_silence(&mut self, control: &ControlState, now: Moment) {
         let since = self.received_at.max(self.heard_at);
         if control.sync.relies_on_standbys() && now.since(since) >= STALL_MIN {
-            self.close(Outage { since, accuracy: Accuracy::Measured, why: OutageCause::Silent });
+            let why = OutageCause::Silent;
+            self.close(Outage { since, accuracy: Accuracy::Measured, why }, now);
         }
     }
 
@@ -196,11 +201,8 @@ impl OutageMeter {
             // The primary was out of contact for longer than its lease, so it must have stopped
             // serving.
             let (since, accuracy) = self.silent_since(control);
-            self.close(Outage {
-                since,
-                accuracy,
-                why: OutageCause::Blocked(CommitBlocker::NoLease),
-            });
+            let why = OutageCause::Blocked(CommitBlocker::NoLease);
+            self.close(Outage { since, accuracy, why }, now);
         }
         self.heard_at = now;
         if let Some((position, confirmed)) = report.position.zip(confirmed_lsn(report, control)) {
@@ -214,7 +216,7 @@ impl OutageMeter {
         let is_conclusive =
             is_conclusive(report, control, self.blocked_at) || !self.rules.end_outage_on_evidence();
         if let Some(outage) = evident.or(self.likely_outage(report, shut_out, control, now)) {
-            self.close(outage);
+            self.close(outage, now);
         } else if self.open_since.is_none() && is_conclusive {
             self.has_seen_service = true;
             self.open_since = Some(now);
@@ -288,15 +290,18 @@ impl OutageMeter {
     }
 
     /// Starts an outage. If one is already in progress, only its cause is updated.
-    fn close(&mut self, outage: Outage) {
+    fn close(&mut self, outage: Outage, now: Moment) {
         let accuracy = if self.has_seen_service { outage.accuracy } else { Accuracy::AtLeast };
         self.open_since = None;
+        if outage.accuracy != Accuracy::AtMost {
+            self.closed_at = now;
+        }
         self.inherited_end = None;
         self.outage.get_or_insert(Outage { accuracy, ..outage }).why = outage.why;
     }
 
-    /// Continues tracking an outage from the previous Raft leader. That leader measured the outage,
-    /// but could not record it because of a disk problem.
+    /// Takes over an outage that the primary knows of. Either the previous Raft leader measured it
+    /// but could not record it, or no leader was receiving the primary's reports.
     fn inherit_outage(&mut self, report: &Report, now: Moment) {
         let Some((down_ms, ago_ms)) = report.unrecorded_outage else { return };
         if down_ms < millis(STALL_MIN) {
@@ -333,8 +338,24 @@ impl OutageMeter {
         }
         let open_since = self.open_since?;
         self.outage = None;
-        let up_ms = millis(now.since(self.inherited_end.take().unwrap_or(open_since)));
-        Some(Command::WritesResumed { epoch: control.elected.epoch, up_ms, absent })
+        let (end, accuracy) = match self.inherited_end.take() {
+            Some(end) => (end, Accuracy::Measured),
+            None => (open_since, self.accuracy_of_end(open_since, control)),
+        };
+        let up_ms = millis(now.since(end));
+        Some(Command::WritesResumed { epoch: control.elected.epoch, up_ms, accuracy, absent })
+    }
+
+    /// The server can recover while its node is down or cut off, and then commits until the lease
+    /// expires.
+    fn accuracy_of_end(&self, end: Moment, control: &ControlState) -> Accuracy {
+        let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
+        let is_unseen = end.since(self.closed_at) > heartbeat + END_ERROR_MAX;
+        if is_unseen && self.rules.mark_unseen_end_of_outage() {
+            Accuracy::AtMost
+        } else {
+            Accuracy::Measured
+        }
     }
 
     /// Called when failover is paused and the primary has been unresponsive for longer than its
@@ -347,6 +368,7 @@ impl OutageMeter {
     ) -> Option<Command> {
         let down = self.of_silent_primary(None, now, control);
         self.open_since = None;
+        self.closed_at = now;
         self.outage = None;
         (control.writes == Writes::Possible)
             .then(|| writes_stopped(control, OutageCause::SilentInPause, down))
@@ -396,29 +418,21 @@ impl OutageMeter {
     }
 
     /// When an unresponsive primary stopped serving. If only the node has died, PostgreSQL keeps
-    /// running until the lease expires. In `async` mode, it may do so without any standby noticing.
-    /// A stream that outlives the reports shows only that the server was running, and not that it
-    /// was committing.
+    /// running until the lease expires. A stream that outlives the reports shows only that the
+    /// server was running, and not that it was committing. In `async` mode, the primary commits
+    /// without any standby, and the voters may renew its lease even after its epoch has ended.
     fn silent_since(&self, control: &ControlState) -> (Moment, Accuracy) {
-        let lease_end = self.lease_end(control);
-        let has_stopped = control.sync.relies_on_standbys() || self.received_at >= lease_end;
         let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
         let has_outlived_reports = self.received_at > self.heard_at + heartbeat * 2;
         // If this member was away before it became the Raft leader, it has merely missed the
         // reports.
         let had_report = self.open_since.is_some() || self.outage.is_some();
-        let accuracy = match (has_stopped, has_outlived_reports) {
-            (true, false) => Accuracy::Measured,
-            (true, true) if had_report => Accuracy::AtLeast,
-            (true, true) | (false, _) => Accuracy::AtMost,
-        };
-        let since = match accuracy {
-            Accuracy::AtMost => self.heard_at,
-            Accuracy::Measured | Accuracy::AtLeast => {
-                self.received_at.clamp(self.heard_at, lease_end)
-            }
-        };
-        (since, accuracy)
+        let last_contact = self.received_at.clamp(self.heard_at, self.lease_end(control));
+        match (control.sync.relies_on_standbys(), has_outlived_reports) {
+            (true, false) => (last_contact, Accuracy::Measured),
+            (true, true) if had_report => (last_contact, Accuracy::AtLeast),
+            (true, true) | (false, _) => (self.heard_at, Accuracy::AtMost),
+        }
     }
 
     fn lease_end(&self, control: &ControlState) -> Moment {

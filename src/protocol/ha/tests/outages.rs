@@ -3,7 +3,9 @@
 
 use super::fixtures::*;
 use super::service::{cut, dead, healthy, login, outage_times, run};
-use crate::control::{ClusterEvent, ClusterRequest, Command, ControlState, Credential, Mode};
+use crate::control::{
+    Accuracy, ClusterEvent, ClusterRequest, Command, ControlState, Credential, Mode,
+};
 use crate::ha::{FailedCheck, ReceiverReport, Report};
 use crate::ids::{CommandId, Epoch, Lsn, NodeId, UnixTime};
 use crate::postgres::{Check, CheckFailure, PortActivity};
@@ -90,7 +92,7 @@ fn a_one_way_fault_is_no_outage_while_clients_commit_every_few_seconds() {
 
 fn resumed(absent: &[u64]) -> Command {
     let absent = absent.iter().copied().map(NodeId).collect();
-    Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent }
+    Command::WritesResumed { epoch: Epoch(1), up_ms: 0, accuracy: Accuracy::Measured, absent }
 }
 
 fn stopped() -> Command {

@@ -54,13 +54,17 @@ pub(super) fn refused(check: Check) -> FailedCheck {
     }
 }
 
+fn resumed(epoch: Epoch, up_ms: u64) -> Command {
+    Command::WritesResumed { epoch, up_ms, accuracy: Accuracy::Measured, absent: [].into() }
+}
+
 /// Runs a coordinator for 70 s or until the epoch ends, and returns its commands with their times.
 /// At each tick, `change` can modify the otherwise healthy reports.
 pub(super) fn run(
     mut control: ControlState,
     change: impl Fn(u64, &mut [Report]),
 ) -> Vec<(u64, Command)> {
-    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
+    do_it(&mut control, &resumed(Epoch(1), 0));
     let mut coordinator = leading(&control);
     let mut commands = Vec::new();
     for ms in (0..70_000).step_by(200) {
@@ -85,7 +89,7 @@ pub(super) fn replaced_at(
     mut control: ControlState,
     change: impl Fn(u64, &mut [Report]),
 ) -> Option<u64> {
-    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
+    do_it(&mut control, &resumed(Epoch(1), 0));
     let mut coordinator = leading(&control);
     (0..70_000).step_by(200).find(|&ms| {
         let mut reports = healthy(3);
@@ -141,10 +145,7 @@ fn an_outage_that_only_the_previous_raft_leader_saw_is_recorded() {
         matches!(commands[0].1, Command::WritesStopped { down: Downtime { ms: 9_700, .. }, .. }),
         "{commands:?}"
     );
-    assert_eq!(
-        commands[1..],
-        [(20_000, Command::WritesResumed { epoch: Epoch(1), up_ms: 700, absent: [].into() })]
-    );
+    assert_eq!(commands[1..], [(20_000, resumed(Epoch(1), 700))]);
 }
 
 #[test]
@@ -213,10 +214,7 @@ fn a_primary_without_logins_and_commits_has_an_outage_even_if_it_is_not_replaced
 fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
     let recorded = |report: Option<Report>, served_ms: Option<u64>| {
         let mut control = with_primary(3, Mode::QuorumSync);
-        do_it(
-            &mut control,
-            &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() },
-        );
+        do_it(&mut control, &resumed(Epoch(1), 0));
         let mut coordinator =
             Coordinator::new(Term(2), at(60_000), control.into(), Rules::ALL_KEPT);
         if let Some(ms) = served_ms {
@@ -246,7 +244,7 @@ fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
 #[test]
 fn commits_wait_for_the_new_synchronous_standbys_once_the_primary_has_them() {
     let mut control = with_primary(5, Mode::QuorumSync);
-    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
+    do_it(&mut control, &resumed(Epoch(1), 0));
     let absent = sync_standbys(&control, 1, &[4, 5]);
     control.sync.configs.push(absent.clone().into());
     let closed_for = |in_force| {
@@ -420,7 +418,7 @@ fn the_forecast_names_what_a_rehearsal_has_found() {
 #[test]
 fn an_outage_begins_when_postgres_stops_serving_and_not_when_its_node_falls_silent() {
     let mut control = with_primary(3, Mode::QuorumSync);
-    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
+    do_it(&mut control, &resumed(Epoch(1), 0));
     let mut coordinator = leading(&control);
     let mut reports = healthy(3);
     coordinator.on_report(reports.remove(0), at(1_000));
@@ -486,10 +484,7 @@ fn a_member_may_stop_only_if_writes_continue_without_it() {
     let needed = |nodes, mode, change: fn(&mut Vec<Report>)| {
         let mut control = with_primary(nodes, mode);
         let mut reports = all_streaming(nodes);
-        do_it(
-            &mut control,
-            &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() },
-        );
+        do_it(&mut control, &resumed(Epoch(1), 0));
         change(&mut reports);
         let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
         let is_needed = |it: &u64| forecaster.why_needed(NodeId(*it), &control.voters()).is_some();
@@ -517,7 +512,7 @@ fn the_only_synchronous_standby_may_not_stop() {
     let epoch = Epoch(1);
     let version = control.sync.version;
     let target = sync_standbys(&control, 1, &[2]);
-    do_it(&mut control, &Command::WritesResumed { epoch, up_ms: 0, absent: [].into() });
+    do_it(&mut control, &resumed(epoch, 0));
     do_it(&mut control, &Command::ProposeSync { epoch, version, target: target.into() });
     let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
     let is_needed = |node| forecaster.why_needed(NodeId(node), &control.voters()).is_some();
