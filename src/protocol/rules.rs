@@ -418,6 +418,8 @@ rules! {
     extend_inherited_outage: ForgetInheritedOutage,
     /// R7: the primary reports a time without a lease, which no Raft leader may have seen.
     report_lease_lapse: ConcealLeaseLapse,
+    /// R7: an outage still counts as recorded after its entries have left the control state.
+    record_outage_once: RecordOutageAgain,
     /// R7: if an outage has ended at some point between two distant reports, its duration is only
     /// an upper bound.
     mark_unseen_end_of_outage: TrustUnseenEndOfOutage,

@@ -155,17 +155,20 @@ impl ControlState {
         self.history.back().map_or(0, |last| last.number)
     }
 
-    /// The number of the latest entry that began or ended an outage, or zero if there is none.
-    pub(crate) fn last_outage_event(&self) -> u64 {
-        let entry = self.history.iter().rfind(|entry| {
-            matches!(
-                entry.event,
-                ClusterEvent::WritesStopped { .. }
-                    | ClusterEvent::WritesResumed { .. }
-                    | ClusterEvent::EpochEnded { .. }
-            )
-        });
-        entry.map_or(0, |entry| entry.number)
+    /// Whether an outage may have begun or ended since the entry with this number. Entries that
+    /// have been dropped count as such, so that the answer never changes back.
+    pub(crate) fn may_have_outage_after(&self, number: u64, rules: Rules) -> bool {
+        let has_dropped_some = self.history.front().is_some_and(|first| first.previous > number);
+        let mut later = self.history.iter().rev().take_while(|entry| entry.number > number);
+        (has_dropped_some && rules.record_outage_once())
+            || later.any(|entry| {
+                matches!(
+                    entry.event,
+                    ClusterEvent::WritesStopped { .. }
+                        | ClusterEvent::WritesResumed { .. }
+                        | ClusterEvent::EpochEnded { .. }
+                )
+            })
     }
 
     /// How many of the latest epochs have ended within seconds of their election.

@@ -53,6 +53,7 @@ mod tests {
         };
         assert!(is_true(13_000, Accuracy::AtLeast) && !is_true(8_000, Accuracy::AtLeast));
         assert!(is_true(8_000, Accuracy::AtMost) && !is_true(13_000, Accuracy::AtMost));
+        assert!(is_true(8_000, Accuracy::About) && is_true(13_000, Accuracy::About));
     }
 
     #[test]
@@ -60,6 +61,11 @@ mod tests {
         for outages in [&[span(10_000, 13_000)][..], &[span(10_000, 15_000)], &[]] {
             assert_eq!(broken(&with_history(outages)), ["R7"], "{outages:?}");
         }
+    }
+
+    #[test]
+    fn an_outage_must_not_appear_twice() {
+        assert_eq!(broken(&with_history(&[span(10_000, 14_000); 2])), ["R7"]);
     }
 
     #[test]

@@ -2,13 +2,15 @@
 //!
 //! **Check.** Every time without a commit must appear in the history, and vice versa. An outage
 //! that is marked "at least" may have begun earlier, and one that is marked "at most" may have
-//! begun later or ended earlier. The bound itself must hold. "About" combines the two.
+//! begun later or ended earlier. The bound itself must hold. "About" combines the two. No outage may
+//! appear twice.
 //!
 //! The simulator (`world::outages`) and `chaos explore` both use this check. Each supplies the
 //! times of the commits, for one *round*: from a fault until the cluster has recovered.
 
 use std::time::Duration;
 
+use itertools::Itertools;
 use pg_replica_protocol::control::Accuracy;
 
 const ERROR_MAX: Duration = Duration::from_millis(500);
@@ -86,6 +88,10 @@ pub fn history_error(
     };
     let seconds = |span: Duration| format!("{:.2} s", span.as_secs_f64());
 
+    if let Some(again) = repeated(history).find(|it| !round.covered_by(&[*it]).is_zero()) {
+        let what = format!("the history has an outage of {} twice", seconds(again.length()));
+        return Some((again.from, what));
+    }
     let may_be_missing =
         |gap: &Span| gap.length() <= commits.unrecorded && gap.covered_by(&reported).is_zero();
     let mut real = outages_in(commits.luckiest, round).into_iter();
@@ -104,4 +110,13 @@ pub fn history_error(
     let length = seconds(invented.length());
     let what = format!("the history has an outage of {length}, and clients saw {seen} of that");
     Some((invented.from, what))
+}
+
+/// The outages that overlap an earlier entry of the history, and end no later than it does.
+fn repeated(history: &[(Span, Accuracy)]) -> impl Iterator<Item = Span> {
+    let spans = history.iter().map(|(span, _)| *span);
+    let repeats = |(earlier, later): &(Span, Span)| {
+        later.covered_by(&[*earlier]) > ERROR_MAX && later.to <= earlier.to + ERROR_MAX
+    };
+    spans.tuple_combinations().filter(repeats).map(|(_, later)| later)
 }

@@ -53,17 +53,17 @@ pub(super) struct KnownDowntime {
     pub(super) duration: Duration,
     /// When the primary learned of it. The period lasted until at least then.
     pub(super) until: Moment,
-    /// The history's latest entry about an outage at that time.
-    last_outage_event: u64,
+    /// The history's latest entry at that time.
+    last_event: u64,
 }
 
 impl KnownDowntime {
     pub(super) fn until_now(duration: Duration, cx: &Context) -> Self {
-        Self { duration, until: cx.now, last_outage_event: cx.control.last_outage_event() }
+        Self { duration, until: cx.now, last_event: cx.control.last_event() }
     }
 
     pub(super) fn is_unrecorded(&self, cx: &Context) -> bool {
-        self.last_outage_event == cx.control.last_outage_event()
+        !cx.control.may_have_outage_after(self.last_event, cx.rules)
     }
 
     /// Whether this is still missing from the history, and is longer than `duration`.
