@@ -16,7 +16,7 @@ router=10.0.0.9
 as_pair='s/10.0.0.3}/10.0.0.3, pg_replica_witness: true}/; /^  vars:/a\    pg_replica_allow_single_copy: true'
 
 tour() {
-    local seed=${TOUR_SEED:-$SRANDOM} tasks task number alerts=$PWD/deploy/monitoring/alerts.yml
+    local seed=${TOUR_SEED:-$SRANDOM} tasks task number alerts=$PWD/deploy/helm/pg-replica/alerts.yml
     tasks=${TOUR_TASKS:-$(shuffled_tasks "$seed")}
     echo "TOUR_SEED=$seed TOUR_TASKS='$tasks'"
     base=postgres
@@ -220,8 +220,18 @@ task_add_members() {
 }
 
 task_remove_members() {
+    local secret=/etc/pg_replica/tls/secret
     [[ $(primary) == db4 ]] || ask switchover --to db4 --yes >/dev/null
-    follow tasks/remove-member.md 'With Ansible' 's/db4\(.*\)&\(.*\)/db[45]\1\&\2/; s/db4:.d/db[45]:\/d/'
+    # The same run rotates the secret. Neither a host that leaves nor a router that has planted a file may get it.
+    ssh root@10.0.0.4 "systemd-run --quiet sh -c 'while sleep 0.2; do cat $secret; done >/root/seen'"
+    ssh "root@$router" "tee $secret" <ansible/secrets/shop >/dev/null
+    mv ansible/secrets/shop ansible/secrets/shop.removed
+    follow tasks/remove-member.md 'With Ansible' \
+        's/db4\(.*\)&\(.*\)/db[45]\1\&\2/; s/db4:.d/db[45]:\/d/; s/^ansible-playbook.*/& -e pg_replica_rotate_secret=true/'
+    expect "the secret" "$(ssh "root@$(addresses .is_primary)" "cat $secret")" "$(cat ansible/secrets/shop)"
+    expect "secrets that db4 has seen" "$(ssh root@10.0.0.4 'sort -u /root/seen')" "$(cat ansible/secrets/shop.removed)"
+    expect "the router's planted file" "$(ssh "root@$router" "cat $secret; rm $secret")" "$(cat ansible/secrets/shop.removed)"
+    expect "the client's errors" "$(cat "$work/refused")" ""
     expect "the removed members" "$(members | grep -c '^db[45]=' || true)" 0
     expect "processes and keys on db4" "$(ssh root@10.0.0.4 'pgrep -cu postgres; ls /etc/pg_replica/tls' | xargs)" 0
     lose_host 4

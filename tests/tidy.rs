@@ -537,7 +537,8 @@ fn every_promise_of_security_names_a_test_that_exists() {
     let promises = table(&read("SECURITY.md"), "| promise | tests |");
     assert!(!promises.is_empty(), "SECURITY.md has no table of promises");
     let paths = [files("src", "rs"), files("tests", "rs"), files("chaos/actions", "toml")].concat();
-    let all = paths.iter().map(|path| read(path)).collect::<String>() + &read("ci/tests/recipes");
+    let paths = paths.iter().map(String::as_str).chain(["ci/tests/recipes", "ci/ansible-tour.sh"]);
+    let all: String = paths.map(read).collect();
     let exists = |name: &str| {
         let forms = [format!("fn {name}("), format!("\n[{name}]\n"), format!("expect \"{name}\"")];
         forms.iter().any(|form| all.contains(form))

@@ -4,6 +4,16 @@
     fail_msg: pg_replica_cluster is not set. Give each cluster a unique name, such as shop.
     quiet: true
 
+# This decides who gets the secret. It precedes all commands, because a host can answer with facts that override the
+# inventory's variables.
+- name: Take the kind of each host from the inventory
+  ansible.builtin.set_fact:
+    pg_replica_kind:
+      router: "{{ pg_replica_router | bool }}"
+      absent: "{{ pg_replica_absent | bool }}"
+      witness: "{{ pg_replica_witness | bool }}"
+      keeps_secret: "{{ not (pg_replica_router | bool or pg_replica_absent | bool or pg_replica_witness | bool) }}"
+
 # Prints one line each for the state, the secret and the database version, and then the configuration file.
 - name: Read the existing installation
   ansible.builtin.shell: |
@@ -22,10 +32,10 @@
       name: "{{ pg_replica_name }}"
       address: "{{ pg_replica_address | default(ansible_host) | default(inventory_hostname) }}"
       api_port: "{{ (pg_replica_config.api.listen | default(':8008')).split(':') | last }}"
-      router: "{{ pg_replica_router | bool }}"
-      absent: "{{ pg_replica_absent | bool }}"
-      member: "{{ not pg_replica_router | bool and not pg_replica_absent | bool }}"
-      witness: "{{ pg_replica_witness | bool }}"
+      router: "{{ pg_replica_kind.router }}"
+      absent: "{{ pg_replica_kind.absent }}"
+      member: "{{ not pg_replica_kind.router and not pg_replica_kind.absent }}"
+      witness: "{{ pg_replica_kind.witness }}"
       read_replica: "{{ pg_replica_read_replica | bool }}"
       number: "{{ config | regex_findall('(?m)^member = (\\d+)') | join }}"
       cluster: "{{ config | regex_findall('(?m)^cluster = \"(.*)\"') | join }}"
@@ -33,7 +43,7 @@
       is_installed: "{{ lines[0] != '' }}"
       has_other_version: "{{ lines[2] not in ['', pg_replica_postgres_version | string] }}"
     pg_replica_old_config: "{{ config }}"
-    pg_replica_old_secrets: "{{ lines[1].split() }}"
+    pg_replica_old_secrets: "{{ lines[1].split() if pg_replica_kind.keeps_secret else [] }}"
     pg_replica_new_secret: "{{ pg_replica_secret }}"
   vars:
     lines: "{{ pg_replica_found.stdout_lines }}"

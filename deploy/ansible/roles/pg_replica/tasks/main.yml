@@ -28,6 +28,13 @@
   ansible.builtin.import_tasks: remove.yml
   when: pg_replica_host.absent
 
+# An absent member does not get the new secret, so the others must not switch to it until that member has left.
+- name: Finish the rotation of the secret
+  ansible.builtin.include_tasks: secret.yml
+  loop: "{{ range(1, pg_replica_secret_steps | length) | list }}"
+  loop_control:
+    loop_var: pg_replica_step
+
 - name: Restart members whose binaries or configuration have changed
   ansible.builtin.import_tasks: restart.yml
 

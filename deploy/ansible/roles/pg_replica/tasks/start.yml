@@ -38,9 +38,8 @@
 
 - name: Distribute the secret and the certificates
   ansible.builtin.include_tasks: secret.yml
-  loop: "{{ range(pg_replica_secret_steps | length) | list }}"
-  loop_control:
-    loop_var: pg_replica_step
+  vars:
+    pg_replica_step: 0
 
 - name: Write the configuration file
   ansible.builtin.template:
