@@ -103,7 +103,7 @@ fn start_three_nodes(cluster: &mut Cluster, system_id: &str) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_adopted_primary_that_follows_another_copy_discards_its_unlogged_tables() {
     let Some(mut cluster) = Cluster::builder().build() else { return };
     create_by_hand(&cluster, STAGING);
@@ -169,7 +169,7 @@ fn a_standby_without_the_roles_cannot_be_adopted() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_standby_that_lacks_commits_becomes_primary_only_if_the_loss_is_accepted() {
     let Some(mut cluster) = single() else { return };
     let (standby, primary) = (1, 2);
@@ -246,7 +246,25 @@ fn a_backup_is_restored_to_a_point_in_time_and_becomes_a_new_cluster() {
 }
 
 #[test]
-#[ignore = "release check"]
+fn adopt_names_each_parameter_of_the_user_that_it_changes() {
+    let Some(cluster) = single() else { return };
+    let more = "Max_Slot_WAL_Keep_Size 10GB # a comment\nauthentication_timeout = '10000ms'\n\
+                work_mem = 7MB\nrestore_command = 'fetch --password secret %f %p'\n";
+    cluster.initdb(1, more);
+    start_by_hand(&cluster, 1);
+    cluster.psql(1, "alter system set synchronous_commit = off");
+    stop_by_hand(&cluster, 1, "fast");
+    let printed = try_adopt(&cluster, &["--yes"]).expect("it can be adopted");
+    assert_contains(&printed, "Changing max_slot_wal_keep_size from '10240' to '-1'.");
+    assert_contains(&printed, "Changing synchronous_commit from 'off' to 'on'.");
+    assert_contains(&printed, "Changing restore_command");
+    for unexpected in ["authentication_timeout", "work_mem", "secret"] {
+        assert!(!printed.contains(unexpected), "{printed}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn an_adopted_database_keeps_its_logical_slot_and_its_higher_limits() {
     let Some(mut cluster) = single() else { return };
     let limits = "wal_level = logical\nmax_wal_senders = 60\nmax_replication_slots = 70\n\

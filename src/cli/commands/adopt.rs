@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use pg_replica_host::postgres::{PostgresInstance, UnloggedOutcome, adopt, statements_for_roles};
 use pg_replica_node::api::bytes_text;
+use pg_replica_protocol::control::loggable_value;
 use tokio::runtime::Builder;
 
 use crate::config::{ConfigArgs, LoadedConfig, LogConfig, LogFormat, LogLevel};
@@ -110,6 +111,13 @@ pub(super) fn prepare(
         print(&format!(
             "Keeping {name} = {value}. You can change this with `pg_replica config set`.\n"
         ));
+    }
+    for (name, values) in &adopted.overridden {
+        let [old, new] = values.each_ref().map(|value| loggable_value(name, value));
+        print(&format!("Changing {name} from '{old}' to '{new}'.\n"));
+    }
+    if !adopted.overridden.is_empty() {
+        print("docs/install/existing-database.md explains these changes.\n");
     }
     if adopted.is_missing_commits {
         print(

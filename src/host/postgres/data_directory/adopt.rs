@@ -1,7 +1,7 @@
 //! `pg_replica adopt`: prepares an existing primary or standby so that a new cluster can manage it.
 //! The command is idempotent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -15,7 +15,7 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::NODE_ROLE;
 use crate::postgres::configuration::parameters;
 use crate::postgres::configuration::settings::{self, DEFAULTS, ServerSettings, WAL_KEEP_MB_MAX};
-use crate::postgres::configuration::user_files::{self, BrokenFile};
+use crate::postgres::configuration::user_files::{self, BrokenFile, UserFile};
 use crate::postgres::directory_state::{DirectoryState, record_file, sync_volumes};
 use crate::postgres::files::{make_directory, remove_file, replace_file};
 use crate::postgres::process::postmaster::is_running;
@@ -50,6 +50,8 @@ pub struct Adopted {
     pub is_missing_commits: bool,
     /// Existing parameter values that are kept because they are higher than the node's defaults.
     pub kept: BTreeMap<String, String>,
+    /// The parameters in the user's files that now have another value, with the old and new values.
+    pub overridden: BTreeMap<String, [String; 2]>,
 }
 
 /// Prepares the instance's data directory for adoption. The server must be stopped.
@@ -71,7 +73,9 @@ pub async fn adopt(
     let signal = instance.data.join("standby.signal");
     instance.prepare().with_context(cannot_prepare)?;
     copy_configuration(instance, config_dir)?;
+    let before = users_values(instance).await.with_context(cannot_prepare)?;
     let kept = configure(instance, &control).await.with_context(cannot_prepare)?;
+    let overridden = overridden(instance, before).await.with_context(cannot_prepare)?;
     if !is_standby {
         // The roles are created in single-user mode, which does not support standby mode.
         remove_file(&signal).with_context(cannot_prepare)?;
@@ -94,7 +98,54 @@ pub async fn adopt(
     if !is_missing_commits {
         DirectoryState::Ready.write(&instance.data).with_context(cannot_prepare)?;
     }
-    Ok(Adopted { system_id: control.system_id, timeline, is_standby, is_missing_commits, kept })
+    let system_id = control.system_id;
+    Ok(Adopted { system_id, timeline, is_standby, is_missing_commits, kept, overridden })
+}
+
+/// A parameter's value in its base unit, with `file` as the server's configuration file.
+async fn value_with(
+    instance: &PostgresInstance,
+    file: &str,
+    name: &str,
+) -> Result<String, PostgresError> {
+    let mut command = instance.command("postgres");
+    command.args(["-C", name, "-D"]).arg(&instance.data);
+    command.arg(format!("--config-file={}", instance.data.join(file).display()));
+    Ok(run(command).await?.stdout.trim().to_owned())
+}
+
+/// The current values of the parameters that are set both by the user's files and by the node.
+async fn users_values(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
+    let own = settings::text(instance, &ServerSettings::default(), parameters::load(instance)?)?;
+    let users = [UserFile::Parameters, UserFile::AlterSystem].map(|file| file.present(instance));
+    let mut values = BTreeMap::new();
+    for name in names_in(&users.join("\n")).intersection(&names_in(&own)) {
+        // This fails only if a file is broken, which `configure` explains.
+        if let Ok(value) = value_with(instance, UserFile::Parameters.name(), name).await {
+            values.insert(name.clone(), value);
+        }
+    }
+    Ok(values)
+}
+
+fn names_in(configuration: &str) -> BTreeSet<String> {
+    let name = |line: &str| Some(line.trim().split(['=', ' ', '\t']).next()?.to_ascii_lowercase());
+    configuration.lines().filter_map(name).collect()
+}
+
+/// Finds the parameters for which the node's file has another value than `before`.
+async fn overridden(
+    instance: &PostgresInstance,
+    before: BTreeMap<String, String>,
+) -> Result<BTreeMap<String, [String; 2]>, PostgresError> {
+    let mut changes = BTreeMap::new();
+    for (name, old) in before {
+        let new = value_with(instance, settings::FILE, &name).await?;
+        if new != old {
+            changes.insert(name, [old, new]);
+        }
+    }
+    Ok(changes)
 }
 
 /// Writes the node's configuration files. Returns the existing parameter values that override the
@@ -134,9 +185,8 @@ async fn values_above_defaults(
     }
     let counts = DEFAULTS.iter().filter_map(|(name, value)| Some((*name, value.parse().ok()?)));
     for (name, default) in counts.chain([("wal_keep_size", WAL_KEEP_MB_MAX)]) {
-        let mut command = instance.command("postgres");
-        command.args(["-C", name, "-D"]).arg(&instance.data);
-        let configured = run(command).await?.stdout.trim().parse().ok();
+        let configured =
+            value_with(instance, UserFile::Parameters.name(), name).await?.parse().ok();
         let recorded = control.standby_minimums.iter().find(|it| it.0 == name).map(|it| it.1);
         let value = configured.max(recorded).filter(|value| *value > default);
         higher.extend(value.map(|value| (name.to_owned(), value.to_string())));
