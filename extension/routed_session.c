@@ -7,7 +7,7 @@
  *
  *   pg_replica.server       sent once: the server's start ID, the epoch of its lease, the
  *                           role and database OIDs, and COMMANDS_VERSION
- *   pg_replica.stored_key   sent once, if the router asks for it; see stored_key.c
+ *   pg_replica.stored_key   sent once, if it is allowed and asked for; see stored_key.c
  *   pg_replica.lsn          a position that the WAL has reached
  *   pg_replica.settings     see session_settings.c
  *   pg_replica.pinned       see session_pins.c
@@ -30,6 +30,7 @@
  */
 #include "router.h"
 
+#include <ctype.h>
 #include <signal.h>
 
 #include "access/xlog.h"
@@ -40,6 +41,7 @@
 #include "lease.h"
 #include "mb/pg_wchar.h"
 #include "parser/analyze.h"
+#include "pgstat.h"
 #include "private_structures.h"
 #include "storage/ipc.h"
 #include "tcop/utility.h"
@@ -336,10 +338,31 @@ on_executor_start(QueryDesc *query, int flags)
 		translate_process_ids(query->planstate);
 }
 
+/*
+ * Overwrites the statement's argument in the query text, which the server would otherwise log with
+ * an error or a duration, and show in pg_stat_activity. Other statements in the text are not
+ * touched, so a client cannot hide them this way.
+ */
+static void
+mask_argument(const PlannedStmt *planned, const char *text)
+{
+	char	   *statement = unconstify(char *, text) + Max(planned->stmt_location, 0);
+	size_t		length = planned->stmt_len > 0 ? (size_t) planned->stmt_len : strlen(statement);
+	char	   *quote = memchr(statement, '\'', length);
+
+	if (quote == NULL)
+		return;
+	for (char *next = quote + 1; next < statement + length; next++)
+		if (isxdigit((unsigned char) *next))
+			*next = '*';
+	pgstat_report_activity(STATE_RUNNING, text);
+}
+
 /* Runs the statement if it is one of the commands at the top of this file. */
 static bool
-run_command(VariableSetStmt *set)
+run_command(const PlannedStmt *planned, const char *text)
 {
+	VariableSetStmt *set = (VariableSetStmt *) planned->utilityStmt;
 	static const char *const answers[] = {"nothing", "commit", "result", "state", "perhaps"};
 	unsigned long long numbers[3];
 
@@ -356,7 +379,11 @@ run_command(VariableSetStmt *set)
 	else if (strcmp(set->name, "pg_replica.repeated_request") == 0)
 		repeated_request = request + 1;
 	else if (strcmp(set->name, "pg_replica.restore_settings") == 0)
+	{
+		/* Settings may contain secrets. */
+		mask_argument(planned, text);
 		restore_settings(ExtractSetVariableArgs(set));
+	}
 	else if (strcmp(set->name, "pg_replica.find_commit") != 0)
 		return false;
 	else if (RecoveryInProgress() ||
@@ -420,7 +447,7 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 	if (request > 0)
 		before_utility(statement);
 	if (tag == T_VariableSetStmt && context == PROCESS_UTILITY_TOPLEVEL &&
-		run_command((VariableSetStmt *) statement))
+		run_command(planned, text))
 		return;
 	(next_utility ? next_utility : standard_ProcessUtility)
 		(planned, text, read_only_tree, context, parameters, environment, destination, completion);
@@ -520,6 +547,7 @@ define_router_settings(void)
 							   "Set automatically by the router.", &key_setting, "", PGC_BACKEND,
 							   GUC_NO_SHOW_ALL | GUC_NOT_IN_SAMPLE, check_key, assign_key, NULL);
 	define_drain_setting();
+	define_scram_relay_setting();
 }
 
 void

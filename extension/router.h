@@ -45,6 +45,7 @@ extern bool has_used_unlogged_table(void);
 extern bool can_read_own_locks(void);
 
 /* stored_key.c */
+extern void define_scram_relay_setting(void);
 extern void install_stored_key(void);
 extern const char *stored_key(void);
 

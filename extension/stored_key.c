@@ -7,13 +7,19 @@
  *
  * The key is available only to a session that has just proved its knowledge of ClientKey. ServerKey
  * is never revealed, so a router cannot pose as the server.
+ *
+ * The server cannot tell a router from an attacker who relays a client's login, so all of this is
+ * off unless pg_replica.allow_scram_relay is set.
  */
 #include "router.h"
 
 #include "client_hooks.h"
 #include "libpq/crypt.h"
 #include "storage/ipc.h"
+#include "utils/guc.h"
 #include "utils/memutils.h"
+
+static bool allow_scram_relay;
 
 /* In Base64. NULL unless this session has logged in with SCRAM. */
 static char *key;
@@ -47,7 +53,7 @@ remember_key(Port *port)
 static void
 on_authentication(Port *port, int status)
 {
-	if (status == STATUS_OK)
+	if (status == STATUS_OK && allow_scram_relay)
 		remember_key(port);
 	if (next_authentication)
 		next_authentication(port, status);
@@ -70,6 +76,14 @@ on_startup(void)
 	is_installed = true;
 	next_authentication = ClientAuthentication_hook;
 	ClientAuthentication_hook = on_authentication;
+}
+
+void
+define_scram_relay_setting(void)
+{
+	DefineCustomBoolVariable("pg_replica.allow_scram_relay",
+							 "Lets a router that has relayed a SCRAM login log in again as that role.",
+							 NULL, &allow_scram_relay, false, PGC_SIGHUP, 0, NULL, NULL, NULL);
 }
 
 void

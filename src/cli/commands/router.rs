@@ -6,6 +6,7 @@ use std::pin::pin;
 use anyhow::{Context, Result};
 use clap::Args;
 use futures_util::future::select;
+use pg_replica_host::account::hide_memory;
 use pg_replica_protocol::address::Address;
 use pg_replica_router::{CertificateFiles, Listen, Options, Router, SESSIONS_MAX};
 use tokio::runtime::Builder;
@@ -51,7 +52,8 @@ pub(super) struct RouterArgs {
     #[arg(long, env = "PG_REPLICA_ROUTER_ALLOW_WEAK_LOGINS", hide_env_values = true)]
     allow_weak_logins: bool,
     /// Relay each client's SCRAM exchange to the server, instead of asking for its password.
-    /// Required for PgBouncer with auth_query, or with SCRAM secrets in its auth_file.
+    /// Required for PgBouncer with auth_query, or with SCRAM secrets in its auth_file. Sessions
+    /// can move only if the parameter pg_replica.allow_scram_relay is on.
     #[arg(long, env = "PG_REPLICA_ROUTER_RELAY_SCRAM", hide_env_values = true)]
     #[arg(conflicts_with = "listen_tls")]
     relay_scram: bool,
@@ -104,6 +106,8 @@ impl RouterArgs {
             relays_scram: self.relay_scram,
             sessions_max: self.max_sessions,
         };
+        // The router keeps its clients' passwords.
+        hide_memory();
         install_log(LogConfig::default());
         start_runtime(Builder::new_current_thread())?.block_on(async {
             // Handlers are required in a container, because PID 1 ignores unhandled signals.

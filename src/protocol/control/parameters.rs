@@ -84,9 +84,13 @@ pub fn loggable_value<'a>(name: &str, value: &'a str) -> &'a str {
 
 /// Directives that make PostgreSQL read another file, which could set any parameter.
 const DIRECTIVES: [&str; 3] = ["include", "include_dir", "include_if_exists"];
-/// The extension parameters that operators are allowed to set.
-const OF_EXTENSION: [&str; 3] =
-    ["pg_replica.commit_fence", "pg_replica.drain_timeout", "pg_replica.router_support"];
+/// The extension's Boolean parameters that operators are allowed to set. PostgreSQL cannot validate
+/// them until it has loaded the extension, and then it merely ignores an invalid value.
+const SWITCHES: [&str; 3] =
+    ["pg_replica.allow_scram_relay", "pg_replica.commit_fence", "pg_replica.router_support"];
+const BOOLEANS: [&str; 8] = ["on", "off", "true", "false", "yes", "no", "1", "0"];
+/// The only other parameter of the extension that operators are allowed to set.
+const DRAIN_TIMEOUT: &str = "pg_replica.drain_timeout";
 
 /// The control state is copied on every change, so the number and size of parameters are limited.
 const PARAMETERS_MAX: usize = 500;
@@ -99,7 +103,8 @@ const COUNT_MIN: u64 = 10;
 const COUNTS: [&str; 3] = ["max_connections", "max_replication_slots", "max_wal_senders"];
 
 /// Duration parameters, each with its allowed range in milliseconds and its error message.
-const DURATIONS: [(&str, RangeInclusive<u64>, &str); 4] = [
+const DURATIONS: [(&str, RangeInclusive<u64>, &str); 5] = [
+    (DRAIN_TIMEOUT, 0..=4_000, "must be at most 4s"),
     (
         "recovery_min_apply_delay",
         0..=0,
@@ -127,6 +132,8 @@ pub enum ParameterError {
     RelativeLogDirectory,
     #[error("{0} must be an integer of at least {COUNT_MIN}, to leave room for replication")]
     CountTooLow(String),
+    #[error("{0} must be \"on\" or \"off\"")]
+    NotBoolean(String),
     #[error("{name} {rule}")]
     DurationOutOfRange { name: String, rule: &'static str },
     #[error("{0} must be an integer with a unit, such as 2s or 500ms")]
@@ -153,11 +160,15 @@ pub fn check_parameter(name: &str, value: &str) -> Result<(), ParameterError> {
     if !name.splitn(2, '.').all(is_word) || DIRECTIVES.contains(&name.as_str()) {
         return Err(ParameterError::InvalidName(name));
     }
-    let is_internal = name.starts_with("pg_replica.") && !OF_EXTENSION.contains(&name.as_str());
+    let is_switch = SWITCHES.contains(&name.as_str());
+    let is_internal = name.starts_with("pg_replica.") && !is_switch && name != DRAIN_TIMEOUT;
     if is_own_parameter(&name) || is_internal {
         return Err(ParameterError::Reserved(name));
     }
     check_value(&name, value)?;
+    if is_switch && !BOOLEANS.iter().any(|known| value.eq_ignore_ascii_case(known)) {
+        return Err(ParameterError::NotBoolean(name));
+    }
     if name == "wal_level" && value.eq_ignore_ascii_case("minimal") {
         return Err(ParameterError::MinimalWalLevel);
     }

@@ -148,6 +148,11 @@ impl ClientSession {
         }
     }
 
+    /// Pins the session for good.
+    pub fn pin(&mut self, reason: &'static str) {
+        self.pin = Some(reason);
+    }
+
     /// Returns what the shell must do next for this session.
     #[must_use]
     pub fn need(&self) -> Need {

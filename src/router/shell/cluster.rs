@@ -58,8 +58,11 @@ pub(super) struct Cluster {
     /// backoff has not expired.
     busy: Mutex<BTreeSet<String>>,
     last_error: Mutex<String>,
-    /// Set while the router cannot reach any member, or cannot connect to a primary that is open.
+    /// Set while the router cannot reach any member, or cannot connect to the primary.
     is_cut_off: AtomicBool,
+    /// Whether a login has failed since [`probe_primary`] last ran.
+    has_failed_login: AtomicBool,
+    has_reported_withheld_key: AtomicBool,
     /// Whether the server of the most recent login supports moving sessions.
     has_support: AtomicBool,
     /// Identifies the server instance that accepted the most recent login, and holds its latest
@@ -79,6 +82,8 @@ impl Cluster {
             busy: Mutex::default(),
             last_error: Mutex::default(),
             is_cut_off: AtomicBool::default(),
+            has_failed_login: AtomicBool::default(),
+            has_reported_withheld_key: AtomicBool::default(),
             has_support: true.into(),
             lsn: Mutex::default(),
         })
@@ -129,12 +134,22 @@ impl Cluster {
         }
     }
 
+    pub(super) fn note_withheld_key(&self) {
+        if !self.has_reported_withheld_key.swap(true, Relaxed) {
+            tracing::warn!(
+                "sessions with a relayed SCRAM login cannot be moved; run `pg_replica config set \
+                 parameters.pg_replica.allow_scram_relay=on`, and reconnect them"
+            );
+        }
+    }
+
     /// Marks the primary as unavailable. Other clients then wait until the primary reports that it
-    /// is accepting connections again.
-    pub(super) fn note_failed_login(&self, used: &Route, why: &str) {
+    /// is accepting connections again. Any client can make its own login fail, so only the router's
+    /// own probe decides whether the router is cut off.
+    pub(super) fn note_failed_login(&self, used: &Route) {
         let close = |it: &mut Route| it.continues(used) && std::mem::take(&mut it.is_open);
         if self.route.send_if_modified(close) {
-            self.note_cut_off(why);
+            self.has_failed_login.store(true, Relaxed);
         }
     }
 
@@ -259,7 +274,9 @@ pub(super) async fn follow_members(shared: Arc<Shared>) {
             cluster.connectors().api.disconnect(address);
             match cluster.poll(address, "/route?apis").await {
                 Err(why) if is_untrusted(&why) => cluster.note_cut_off(&why),
-                Ok(()) if cluster.is_cut_off() => check_recovery(&shared).await,
+                Ok(()) if cluster.has_failed_login.swap(false, Relaxed) || cluster.is_cut_off() => {
+                    probe_primary(&shared).await;
+                }
                 Ok(()) | Err(_) => {}
             }
         }
@@ -279,12 +296,17 @@ pub(super) async fn follow_members(shared: Arc<Shared>) {
     }
 }
 
-/// Tries the primary's PostgreSQL port, because there may be no client that would.
-async fn check_recovery(shared: &Shared) {
-    let Some(primary) = shared.cluster.route.borrow().primary.clone() else { return };
+/// Tries the primary's PostgreSQL port, and notes whether the router is cut off from it.
+async fn probe_primary(shared: &Shared) {
+    let cluster = &shared.cluster;
+    let Some(primary) = cluster.route.borrow().primary.clone() else { return };
     let connected = timeout(RESPONSE_TIMEOUT, login::connect_with_tls(shared, &primary)).await;
-    if matches!(connected, Ok(Ok(_))) {
-        shared.cluster.is_cut_off.store(false, Relaxed);
-        tracing::info!("the router can connect to the cluster again");
+    let address = primary.address;
+    match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Err(why) => cluster.note_cut_off(&format!("could not connect to {address}: {why}")),
+        Ok(_) if cluster.is_cut_off.swap(false, Relaxed) => {
+            tracing::info!("the router can connect to the cluster again");
+        }
+        Ok(_) => {}
     }
 }

@@ -82,9 +82,8 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
                 Ok(result) => return result,
                 Err(_) => "timed out".into(),
             };
-            let why = format!("could not log in to {address}: {why}");
-            shared.cluster.note_failed_login(&route, &why);
-            last_failure = Some(why);
+            shared.cluster.note_failed_login(&route);
+            last_failure = Some(format!("could not log in to {address}: {why}"));
             let is_repeated = route.is_open && route.continues(&failed);
             pause = if is_repeated { PAUSE_MAX.min(2 * pause) } else { RETRY_PAUSE };
             let _ = timeout(pause, routes.wait_for(|now| !now.continues(&route))).await;
@@ -126,6 +125,11 @@ impl SavedLogin {
         Self { startup, secret: Secret::Unknown, first_process_id: 0 }
     }
 
+    /// Whether the login was relayed to a server that withheld the key for further logins.
+    pub(super) fn lacks_key(&self) -> bool {
+        matches!(self.secret, Secret::Relayed)
+    }
+
     /// Logs in to the primary, prompting `client` for a password if necessary. `client` is `None`
     /// during a move, because an established session cannot be prompted again.
     pub(super) async fn log_in(
@@ -154,9 +158,8 @@ impl SavedLogin {
         let mut server = match connect_with_tls(shared, to).await {
             // A new client gets the reason at once. An existing session waits for the repair.
             Err(why) if client.is_some() && is_untrusted(&why.to_string()) => {
-                let why = format!("could not log in to {}: {why}", to.address);
-                shared.cluster.note_failed_login(&route, &why);
-                let why = with_advice(&why);
+                shared.cluster.note_failed_login(&route);
+                let why = with_advice(&format!("could not log in to {}: {why}", to.address));
                 return Err(Failure::Router(Problem::new("08001", why)));
             }
             connected => connected?,

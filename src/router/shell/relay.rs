@@ -79,6 +79,10 @@ async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
     key[4..].copy_from_slice(&secret.to_be_bytes()[4..]);
     credentials.first_process_id = (u64::from_be_bytes(key) >> 32) as u32;
     let mut session = ClientSession::new(login.greeting.clone());
+    if credentials.lacks_key() {
+        shared.cluster.note_withheld_key();
+        session.pin("was relayed to a server without pg_replica.allow_scram_relay");
+    }
     let mut welcome = Vec::new();
     message::put(&mut welcome, server::AUTHENTICATION, &[&[0; 4]]);
     session.to_client.splice(..0, welcome.into_iter().chain(login.notices.iter().copied()));

@@ -33,7 +33,9 @@ fn start() -> Option<(Cluster, Background, String)> {
         .start()?;
     cluster.stop(&[CLIENTS]);
     cluster.start_router(&["--relay-scram"]);
-    let [sql, ini] = code_blocks(PAGE);
+    let [allow, sql, ini] = code_blocks(PAGE);
+    cluster.admin(allow.trim().trim_start_matches("pg_replica "));
+    (1..=3).for_each(|host| cluster.await_psql(host, "show pg_replica.allow_scram_relay", "on"));
     cluster.dba_sql(cluster.primary(), sql);
     cluster.sql("create table t (row bigint)");
     let (address, router) = (free_address(), cluster.hosts[CLIENTS].postgres);
@@ -115,7 +117,7 @@ fn errors_during(fault: fn(&mut Cluster, usize)) -> Option<(BTreeSet<String>, St
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn clients_see_no_error_in_switchovers() {
     let switch_over = |cluster: &mut Cluster, _| drop(cluster.admin("switchover --yes"));
     let Some((errors, _)) = errors_during(switch_over) else { return };
@@ -123,7 +125,7 @@ fn clients_see_no_error_in_switchovers() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn clients_are_told_the_truth_in_crashes() {
     let crash = |cluster: &mut Cluster, primary| {
         cluster.kill(primary);

@@ -211,7 +211,7 @@ fn usual_login(_: &mut Fuzzer) -> String {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn statement_shapes() {
     let Some(mut fuzzer) = Fuzzer::start() else { return };
     let mut server = fuzzer.log_in();
@@ -246,7 +246,7 @@ fn statement_shapes() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn restored_settings() {
     let Some(mut fuzzer) = Fuzzer::start() else { return };
     let all = "select name || '=' || unnest(enumvals || setting) from pg_settings \
@@ -282,7 +282,7 @@ fn restored_settings() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn session_keys_and_commands() {
     let Some(mut fuzzer) = Fuzzer::start() else { return };
     let numbers =

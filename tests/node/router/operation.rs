@@ -30,7 +30,7 @@ fn kill(text: &str) {
 
 /// This is what a router sees when the cluster's secret is rotated without it.
 #[tokio::test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn a_router_with_an_outdated_ca_says_so_at_once() {
     let Some(cluster) = cluster().await else { return };
     let (ca, other) = (cluster.directory.path("router-ca.crt"), cluster.directory.path("other"));
@@ -51,7 +51,7 @@ async fn a_router_with_an_outdated_ca_says_so_at_once() {
 }
 
 #[tokio::test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn a_request_that_crashes_its_server_is_not_sent_again() {
     let Some(cluster) = cluster().await else { return };
     let (culprit, other) = (cluster.session(&[]).await, cluster.session(&[]).await);
@@ -80,7 +80,7 @@ async fn a_request_that_crashes_its_server_is_not_sent_again() {
 }
 
 #[tokio::test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn a_request_can_be_canceled_after_a_move_and_without_a_primary() {
     let Some(mut cluster) = cluster().await else { return };
     let (client, other) = (cluster.session(&[]).await, cluster.session(&[]).await);
@@ -102,7 +102,7 @@ async fn a_request_can_be_canceled_after_a_move_and_without_a_primary() {
 }
 
 #[tokio::test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn an_idle_client_learns_that_its_session_was_terminated() {
     let Some(cluster) = cluster().await else { return };
     let (victim, connection) = cluster.login().connect(NoTls).await.expect("a login");
@@ -114,7 +114,7 @@ async fn an_idle_client_learns_that_its_session_was_terminated() {
 }
 
 #[tokio::test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn the_termination_of_a_procedure_that_has_committed_is_not_an_error_of_the_router() {
     let Some(cluster) = cluster().await else { return };
     let client = cluster.session(&["create table t (row int)"]).await;
@@ -127,7 +127,7 @@ async fn the_termination_of_a_procedure_that_has_committed_is_not_an_error_of_th
 }
 
 #[tokio::test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn a_drain_does_not_count_against_statement_timeout() {
     let Some(cluster) = cluster().await else { return };
     let client = cluster.session(&["set statement_timeout = '1s'"]).await;
@@ -138,7 +138,7 @@ async fn a_drain_does_not_count_against_statement_timeout() {
 }
 
 #[tokio::test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn a_pin_ends_with_its_reason() {
     let Some(cluster) = cluster().await else { return };
     let pins = [
@@ -159,7 +159,7 @@ async fn a_pin_ends_with_its_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn a_shutdown_of_the_router_leaves_no_outcome_unknown() {
     let Some(mut cluster) = cluster().await else { return };
     let _forgotten = cluster.session(&["create table t (row int)", "begin"]).await;
@@ -188,7 +188,7 @@ async fn a_shutdown_of_the_router_leaves_no_outcome_unknown() {
 }
 
 #[tokio::test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn readers_go_to_the_primary_while_the_standbys_are_behind() {
     let Some(cluster) = cluster().await else { return };
     let await_answers = async |query, expected| {

@@ -66,7 +66,7 @@ fn with_edited_header(header: &str, edit: &str) -> Option<(Directory, Builder)> 
 }
 
 #[tokio::test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn a_changed_private_structure_stops_moves_and_crashes_nothing() {
     let swap = "s/fpLockBits;/fpRelId;/; t; s/fpRelId;/fpLockBits;/";
     for (structure, header, edit) in [
@@ -82,7 +82,7 @@ async fn a_changed_private_structure_stops_moves_and_crashes_nothing() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_server_does_not_start_if_the_observer_could_not_read_it() {
     for (structure, header, field) in [
         ("PGPROC", "storage/proc.h", "lockGroupLink"),
@@ -122,4 +122,27 @@ async fn other_extensions_see_the_restored_settings() {
     assert_contains(&ask(&forbidden, state).await, "this role is forbidden");
     assert_contains(&server_log(&cluster), "audited: SET role = 'allowed'");
     assert_contains(&server_log(&cluster), "audited: SET search_path = 'a', 'b c', 'public'");
+}
+
+#[tokio::test]
+async fn a_move_shows_no_settings_in_the_server_log_or_in_the_activity() {
+    let builder = Cluster::builder().set("postgres.parameters.log_min_duration_statement=0");
+    let Some(cluster) = RouterCluster::start(builder).await else { return };
+    cluster.psql(cluster.primary(), "create role revoked; grant revoked to demo");
+    let secret = "set app.token = 'swordfish'";
+    let moved = cluster.session(&[secret]).await;
+    let failing = cluster.session(&[secret, "set role revoked"]).await;
+    cluster.psql(cluster.primary(), "revoke revoked from demo");
+    cluster.wait_for(Condition::Healthy);
+    cluster.switch_over().await;
+
+    assert_eq!(ask(&moved, "show app.token").await, "swordfish");
+    assert_contains(&ask(&failing, "select 1").await, "could not move the session");
+    let activity = "set pg_replica.restore_settings = '53612e623d6300'; \
+                    select query from pg_stat_activity where pid = pg_backend_pid()";
+    assert_contains(&ask(&moved, activity).await, "'**************'; select query from pg_stat");
+    let log = server_log(&cluster);
+    assert_contains(&log, "STATEMENT:  set pg_replica.restore_settings");
+    let in_hex: String = "swordfish".bytes().map(|byte| format!("{byte:02x}")).collect();
+    assert!(!log.contains("swordfish") && !log.contains(&in_hex), "{log}");
 }

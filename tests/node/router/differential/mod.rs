@@ -26,7 +26,7 @@ const NOTHING_COMMITTED: [&str; 5] = ["! 40001", "! 55000", "! 57014", "! 57P01"
 const IDLE: &str = "Z I";
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_moved_session_behaves_as_on_one_server_or_gets_an_error() {
     let builder = Cluster::builder()
         .members(1)
