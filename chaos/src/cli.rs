@@ -10,7 +10,7 @@ use clap::{ArgGroup, Args, Parser, Subcommand};
 use harness::lab;
 use itertools::Itertools;
 use sim::scenario::{files_of, read_file};
-use sim::tools::{KnownIssues, Seeds, parse_seeds};
+use sim::tools::{Seeds, parse_seeds};
 
 use crate::bench::{Manager, ResultDirectory, Selection, TrialRun};
 use crate::explore::{self, Catalog, Exploration, PlannedRun};
@@ -74,9 +74,6 @@ struct ExploreArgs {
     seeds: Option<Seeds>,
     #[command(flatten)]
     choice: explore::plan::Choice,
-    /// Report, but do not fail on, the issues that are saved in this directory.
-    #[arg(long, value_name = "DIR")]
-    known_issues: Option<PathBuf>,
     /// Print the plans, and run nothing.
     #[arg(long, conflicts_with = "json")]
     print: bool,
@@ -168,9 +165,7 @@ fn explore(args: &ExploreArgs, node: &Path) -> Exit {
         plans.for_each(|plan| println!("# {}\n{}", plan.name, plan.to_toml()));
         return Ok(CLEAN);
     }
-    let known_issues = KnownIssues::read(args.known_issues.as_deref())?;
-    let runs =
-        plans.map(|plan| PlannedRun { plan, catalog: &catalog, known_issues: &known_issues });
+    let runs = plans.map(|plan| PlannedRun { plan, catalog: &catalog });
     run_all(runs, node, args.options, requirements::missing_for_actions(), |_, _| Ok(()))
 }
 

@@ -20,7 +20,6 @@ use std::io;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use sim::tools::KnownIssues;
 
 use crate::cluster_under_test::{ClusterKind, LogDetail};
 use crate::requirements;
@@ -40,7 +39,6 @@ pub const ACTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/actions");
 pub struct PlannedRun<'a> {
     pub plan: Exploration,
     pub catalog: &'a Catalog,
-    pub known_issues: &'a KnownIssues,
 }
 
 impl Experiment for PlannedRun<'_> {
@@ -65,20 +63,16 @@ impl Experiment for PlannedRun<'_> {
         let options = WorldOptions { in_memory: true, has_disks, ..Default::default() };
         world::run(self.plan.cluster(), kind, options, async |world| {
             let (record, logs) = Explorer::new(world, self, node).observe().await;
-            Ok(Report { logs, ..report(&self.plan, &record, self.known_issues) })
+            Ok(Report { logs, ..report(&self.plan, &record) })
         })
     }
 }
 
-fn report(plan: &Exploration, record: &Record, known_issues: &KnownIssues) -> Report {
+fn report(plan: &Exploration, record: &Record) -> Report {
     let Record { rounds, rewinds, base_backups, commands, impossible, .. } = record;
     let mut broken = rules::judge(record);
-    // Neither a known issue nor trouble with the lab excuses two primaries or a lost row.
+    // Trouble with the lab does not excuse two primaries or a lost row.
     let is_excusable = broken.iter().all(|it| !["R3", "R11"].contains(&it.rule));
-    let known_issue = known_issues.explain(&broken).filter(|_| is_excusable);
-    if known_issue.is_some() {
-        broken.clear();
-    }
     let ending = match record.trouble.clone().or_else(|| rules::spoiled_by_busy_machine(record)) {
         Some(why) if is_excusable => Ending::Broken(why),
         Some(_) | None if broken.is_empty() => Ending::Clean,
@@ -94,7 +88,6 @@ fn report(plan: &Exploration, record: &Record, known_issues: &KnownIssues) -> Re
         if promised.contains(&false) { " (status had warned)" } else { "" },
     );
     let details = (broken.iter().map(ToString::to_string))
-        .chain(known_issue.map(|file| format!("known issue {file}")))
         .chain(impossible.iter().map(|name| format!("{name} was not possible")))
         .chain(commands.iter().map(|command| format!("ran `{command}`")));
     let mut counts: Vec<_> = broken.iter().map(|it| (format!("broke {}", it.rule), 1)).collect();

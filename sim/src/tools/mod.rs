@@ -12,7 +12,6 @@ mod determinism;
 mod envelope;
 mod failure;
 mod freeze;
-mod known_issues;
 mod mutants;
 mod progress;
 mod results;
@@ -35,7 +34,6 @@ use crate::scenario::{BadInput, Document, GENERATOR, Plan, files_of, read, read_
 
 pub use crate::runs::{Seeds, parse_seeds, run_in_thread, world_of};
 pub use freeze::effects_of;
-pub use known_issues::KnownIssues;
 pub use mutants::{Detection, SeedSearch, search_seeds};
 pub use results::Results;
 pub use threads::run_parallel;

@@ -49,8 +49,6 @@ pub struct Results {
     failed: BTreeMap<u64, String>,
     /// How many of those have a violation that concerns safety.
     unsafe_runs: u64,
-    /// The number of runs that hit each known issue.
-    known_issues: BTreeMap<String, u64>,
     simulated_ms: u64,
     cpu_ms: u64,
     acknowledged: u64,
@@ -140,7 +138,6 @@ impl Results {
         self.acknowledged += other.acknowledged;
         self.failed.extend(other.failed);
         add_all(&mut self.skipped, other.skipped);
-        add_all(&mut self.known_issues, other.known_issues);
         add_all(&mut self.outages, other.outages);
         add_all(&mut self.applied, other.applied);
         add_all(&mut self.rare_states, other.rare_states);
@@ -165,10 +162,6 @@ impl Results {
 
     pub(super) fn add_skipped(&mut self, why: String) {
         *self.skipped.entry(why).or_default() += 1;
-    }
-
-    pub(super) fn add_known_issue(&mut self, file: &str) {
-        *self.known_issues.entry(file.to_owned()).or_default() += 1;
     }
 
     pub fn add(&mut self, report: &RunReport) {
@@ -254,8 +247,6 @@ impl Results {
             self.acknowledged,
         )];
         lines.extend(self.failed.iter().map(|(seed, what)| format!("  seed {seed}: {what}")));
-        let known = self.known_issues.iter();
-        lines.extend(known.map(|(file, runs)| format!("{runs} seeds hit the known issue {file}")));
         lines.extend(self.skipped.iter().map(|(why, runs)| format!("{runs} seeds skipped: {why}")));
         lines.push(format!("longest outage per run: median {median:.2} s, maximum {worst:.2} s"));
         lines.push("checks, and the share of the runs in which they could have failed:".into());

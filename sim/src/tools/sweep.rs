@@ -11,13 +11,12 @@ use std::time::Duration;
 use clap::Args;
 use pg_replica_protocol::rules::Mutant;
 
-use crate::report::{RunOptions, RunReport, Runner, Violation};
+use crate::report::{RunOptions, RunReport, Runner};
 use crate::scenario::{
     BadInput, Document, GENERATOR, Plan, fnv1a, mutant_name, mutant_named, parse_duration,
 };
 
 use super::failure::{Failures, report_failure};
-use super::known_issues::KnownIssues;
 use super::progress::Progress;
 use super::results::Results;
 use super::threads::{InOrder, run_parallel};
@@ -56,10 +55,6 @@ pub(super) struct SweepArgs {
     /// Continue after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Report, but do not fail on, the issues that are saved in this directory. They never excuse
-    /// a wrong answer to a client.
-    #[arg(long, value_name = "DIR")]
-    known_issues: Option<PathBuf>,
     /// Fail if some of the rare states were never reached.
     #[arg(long)]
     require_all_states: bool,
@@ -102,7 +97,6 @@ impl Shard {
 struct Sweep<'a> {
     runner: Runner,
     args: &'a SweepArgs,
-    known_issues: KnownIssues,
     results: Results,
     failures: Failures,
     progress: Progress,
@@ -116,7 +110,6 @@ pub(super) fn sweep(runner: Runner, args: &SweepArgs) -> Result<Outcome, BadInpu
     let mut sweep = Sweep {
         runner,
         args,
-        known_issues: KnownIssues::read(args.known_issues.as_deref())?,
         results: results_so_far(&document, args)?,
         failures: Failures::default(),
         progress: Progress::new(true),
@@ -210,18 +203,13 @@ impl Sweep<'_> {
         outcome: Result<RunReport, String>,
     ) -> bool {
         self.results.add_seeds(Seeds { first: plan.seed, last: plan.seed });
-        let mut report = match outcome {
+        let report = match outcome {
             Ok(report) => report,
             Err(why) => {
                 self.results.add_skipped(why);
                 return true;
             }
         };
-        let is_safe = !report.violations.iter().any(Violation::concerns_safety);
-        if is_safe && let Some(file) = self.known_issues.explain(&report.violations) {
-            self.results.add_known_issue(file);
-            report.violations.clear();
-        }
         self.results.add(&report);
         if !report.is_clean() {
             self.progress.end_line();

@@ -5,12 +5,12 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 
-use super::house;
+use super::support;
 
 const HEAD: &str = "claim = \"c\"\nduration = \"60s\"\n";
 
 fn sim(arguments: &[&str]) -> Output {
-    let mut command = house::sim(arguments);
+    let mut command = support::sim(arguments);
     command.current_dir(env!("CARGO_TARGET_TMPDIR"));
     command.output().expect("the program was built with this test")
 }

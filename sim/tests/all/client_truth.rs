@@ -4,7 +4,7 @@ use sim::report::{RunOptions, RunReport};
 use sim::scenario::mutant_named;
 use sim::world::run;
 
-use super::house::document;
+use super::support::document;
 
 /// A run of the mutant's scenario.
 fn broken(name: &str, seed: u64) -> RunReport {

@@ -5,7 +5,7 @@ use std::thread;
 
 use sim::report::{RunOptions, WorldKind};
 
-use super::house::{assert_repeatable, report, said_by_sim};
+use super::support::{assert_repeatable, report, run_sim};
 
 const PROFILE: &str = "chaos/profiles/failovers.toml";
 const SEEDS: [u64; 6] = [41, 42, 43, 44, 45, 46];
@@ -38,12 +38,12 @@ fn randomness_that_no_seed_controls_changes_the_trace() {
 
 #[test]
 fn the_determinism_command_detects_added_randomness_in_every_seed() {
-    let honest = said_by_sim(&["determinism", "--seeds", "41..44"]);
+    let honest = run_sim(&["determinism", "--seeds", "41..44"]);
     let said = String::from_utf8_lossy(&honest.stdout);
     assert_eq!(honest.status.code(), Some(0), "{said}");
     assert!(said.contains("4 seeds, 3 runs each: 0 with different traces"), "{said}");
 
-    let canary = said_by_sim(&["determinism", "--seeds", "41..42", "--canary"]);
+    let canary = run_sim(&["determinism", "--seeds", "41..42", "--canary"]);
     let said = String::from_utf8_lossy(&canary.stdout);
     assert_eq!(canary.status.code(), Some(0), "{said}");
     assert!(said.contains("2 seeds, 3 runs each: 2 with different traces"), "{said}");

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use sim::tools::effects_of;
 
-use super::house::root;
+use super::support::root;
 
 fn paths_in(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path())

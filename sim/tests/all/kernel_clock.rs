@@ -7,7 +7,7 @@ use pg_replica_protocol::ids::{Moment, NodeId};
 use sim::env::clock::{HostClock, sleep, true_now};
 use sim::streams::{Concern, Streams};
 
-use super::house::simulate;
+use super::support::simulate;
 
 const SECOND: Duration = Duration::from_secs(1);
 

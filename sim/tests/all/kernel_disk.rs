@@ -20,7 +20,7 @@ use sim::streams::Stream;
 const FILE: &str = "store";
 
 fn simulate<T>(seed: u64, test: impl AsyncFnOnce(SimDisk) -> T) -> T {
-    super::house::simulate(seed, test(SimDisk::new(Stream::of(seed, 1))))
+    super::support::simulate(seed, test(SimDisk::new(Stream::of(seed, 1))))
 }
 
 /// Writes `data` at `offset` and syncs it.

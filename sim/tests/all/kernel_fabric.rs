@@ -15,7 +15,7 @@ const TWO: Endpoint = Endpoint::Host(NodeId(2));
 type Arrivals = Arc<Mutex<Vec<(u32, Duration)>>>;
 
 fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Fabric) -> T) -> T {
-    super::house::simulate(seed, async {
+    super::support::simulate(seed, async {
         let fabric = Fabric::new(&Streams::new(seed));
         let result = test(fabric.clone()).await;
         fabric.shut_down();

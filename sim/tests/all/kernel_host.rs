@@ -25,7 +25,7 @@ const TWO: NodeId = NodeId(2);
 const SECOND: Duration = Duration::from_secs(1);
 
 fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Streams) -> T) -> T {
-    super::house::simulate(seed, test(Streams::new(seed)))
+    super::support::simulate(seed, test(Streams::new(seed)))
 }
 
 fn running(node: NodeId, streams: &Streams) -> Host {

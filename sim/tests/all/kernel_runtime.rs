@@ -19,7 +19,7 @@ fn the_runtime_passes_the_test_suite_of_openraft() {
 fn tasks_use_the_clock_and_the_random_stream_of_their_host() {
     use rand_core::Rng;
 
-    super::house::simulate(1, async {
+    super::support::simulate(1, async {
         let streams = Streams::new(1);
         let clock = HostClock::at(Duration::from_secs(5));
         clock.set_rate_ppm(-500_000);

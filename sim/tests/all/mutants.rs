@@ -6,7 +6,7 @@ use sim::scenario::mutant_name;
 use sim::tools::{SeedSearch, search_seeds};
 use sim::world::run;
 
-use super::house::document;
+use super::support::document;
 
 /// Maximum number of seeds until a mutant is detected. `sim mutants` allows more, but this test
 /// must be fast.
@@ -38,7 +38,7 @@ fn the_mutant_in_the_readme_is_detected() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn every_mutant_is_detected_by_the_check_that_its_scenario_names() {
     let wrong: Vec<String> =
         Mutant::ALL.iter().filter_map(|mutant| unnoticed(*mutant).err()).collect();

@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 
 use serde_json::json;
 
-use super::house::{root, said_by_sim, sim};
+use super::support::{root, run_sim, sim};
 
 const HEAD: &str = "claim = \"c\"\nduration = \"3s\"\n";
 
@@ -19,7 +19,7 @@ fn file(name: &str, text: &str) -> String {
 
 #[track_caller]
 fn object(arguments: &[&str]) -> serde_json::Value {
-    let output = said_by_sim(arguments);
+    let output = run_sim(arguments);
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(said.lines().count(), 1, "{arguments:?} said {said}");
@@ -90,7 +90,7 @@ fn resumed_and_merged_shards_have_the_same_results_as_one_sweep() {
 fn a_sweep_fails_if_a_check_applies_too_rarely() {
     let profile = "[swarm]\nonly = [\"log-stall\"]\nlongest = [\"brief\"]\nlayouts = [\"one\"]";
     let profile = file("harmless.toml", &format!("{HEAD}{profile}\n[floors]\nI3 = 1.0\n"));
-    let output = said_by_sim(&["sweep", &profile, "--seeds", "1..20"]);
+    let output = run_sim(&["sweep", &profile, "--seeds", "1..20"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("I3 applied in only 0.0%"));
 }
@@ -100,7 +100,7 @@ fn a_blind_search_reports_its_score() {
     let search = ["mutants", "--blind", "--only", "reuse-epoch", "--floor", "100", "--json"];
     let scores = object(&search);
     assert!(scores[0]["runs"].as_u64() >= Some(1) && scores[0]["caught_by"].is_string());
-    let output = said_by_sim(&[&search[..], &["--budget", "0s"]].concat());
+    let output = run_sim(&[&search[..], &["--budget", "0s"]].concat());
     assert_eq!(output.status.code(), Some(1));
 }
 
@@ -109,49 +109,23 @@ fn the_trace_and_the_violation_have_the_times_of_the_plan() {
     let event = "[[event]]\nat = \"1s\"\nfault = \"power-loss\"\ntarget = \"primary\"";
     let scenario = file("clock.toml", &format!("{HEAD}{event}\n"));
     for (detail, time) in [("--trace=brief", "1.000s"), ("--trace=all", "1.0000s")] {
-        let trace = String::from_utf8(said_by_sim(&["run", &scenario, detail]).stdout).unwrap();
+        let trace = String::from_utf8(run_sim(&["run", &scenario, detail]).stdout).unwrap();
         let line = trace.lines().find(|line| line.contains("power loss: n")).expect("the fault");
         assert!(line.trim_start().starts_with(time), "{line}");
     }
 }
 
-#[test]
-fn a_sweep_does_not_fail_on_a_known_issue() {
-    let scenario = &file("calm.toml", &format!("{HEAD}[cluster]\nmode = \"async\"\n"));
-    let mutant = "leadership-stays-on-primary";
-    let output = sweep_with_known_issue(scenario, mutant, "something else");
-    assert_eq!(output.status.code(), Some(1));
-    let output = sweep_with_known_issue(scenario, mutant, "also the Raft leader");
-    assert_eq!(output.status.code(), Some(0));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("known issue"));
-}
-
-#[test]
-fn a_known_issue_does_not_excuse_a_wrong_answer() {
-    let scenario = "scenarios/async/async-node-frozen.toml";
-    let output = sweep_with_known_issue(scenario, "commit-fence-never-checks", "at");
-    assert_eq!(output.status.code(), Some(1));
-}
-
-fn sweep_with_known_issue(scenario: &str, mutant: &str, expected: &str) -> Output {
-    let directory = format!("{}/{mutant}", env!("CARGO_TARGET_TMPDIR"));
-    fs::create_dir_all(&directory).unwrap();
-    file(&format!("{mutant}/saved.toml"), &format!("# Expected failure: {expected}\n"));
-    let options = ["--seeds", "1..2", "--no-shrink", "--known-issues", &directory];
-    said_by_sim(&[&["sweep", scenario, "--mutant", mutant][..], &options].concat())
-}
-
 /// Some of these seeds fail because of the mutant. The result must not depend on the number of
 /// jobs.
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_sweep_stops_at_the_lowest_failing_seed_with_any_number_of_jobs() {
     let ended = |jobs: &str| {
         let arguments = [
             &["sweep", "--mutant", "reuse-epoch"][..],
             &["--seeds", "3..40", "--json", "--no-shrink", "--jobs", jobs],
         ];
-        let output = said_by_sim(&arguments.concat());
+        let output = run_sim(&arguments.concat());
         let said = serde_json::from_slice::<serde_json::Value>(&output.stdout);
         let said = said.expect("it is JSON");
         let what =
@@ -192,7 +166,7 @@ fn the_failure_of_a_mutant_is_shrunk_to_six_events_and_drawn() {
 fn drawn(name: &str) -> String {
     let file = format!("{}/{name}", env!("CARGO_TARGET_TMPDIR"));
     let scenario = "scenarios/quorum/quorum-partitioned-primary.toml";
-    let output = said_by_sim(&["timeline", scenario, "-o", &file]);
+    let output = run_sim(&["timeline", scenario, "-o", &file]);
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!((output.status.code(), said), (Some(0), format!("{file}: no violation\n")));
     std::fs::read_to_string(file).expect("the file that it wrote")

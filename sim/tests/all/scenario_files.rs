@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use sim::scenario::{Document, files_of, read_file};
 
-use super::house::root;
+use super::support::root;
 
 fn files(directory: &str) -> Vec<PathBuf> {
     let files = files_of(&[root().join(directory).to_string_lossy()]);

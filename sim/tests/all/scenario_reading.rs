@@ -6,7 +6,7 @@ use itertools::Itertools;
 use pg_replica_protocol::control::Settings;
 use sim::scenario::{Document, Fault, Plan, outside_guarantee, read};
 
-use super::house::document;
+use super::support::document;
 
 fn plan(text: &str) -> Plan {
     match read("x.toml", text) {

@@ -3,10 +3,10 @@
 
 use sim::report::{RunOptions, TraceDetail, WorldKind};
 
-use super::house::{assert_repeatable, report, said_by_sim};
+use super::support::{assert_repeatable, report, run_sim};
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_seed_always_has_the_same_trace_in_the_sockets_world() {
     assert_repeatable("chaos/profiles/lasting.toml", &[41, 42, 43], WorldKind::Sockets);
 }
@@ -25,13 +25,13 @@ fn the_load_balancer_follows_a_failover() {
 fn a_fault_of_connections_gets_its_world_unless_another_is_chosen() {
     let file = "scenarios/sockets/sockets-half-open-quorum.toml";
     let scenarios = [file, "scenarios/bootstrap/single-node-cluster.toml"];
-    assert!(said_by_sim(&["run", file]).status.success());
-    let output = said_by_sim(&["run", scenarios[0], scenarios[1], "--world", "messages"]);
+    assert!(run_sim(&["run", file]).status.success());
+    let output = run_sim(&["run", scenarios[0], scenarios[1], "--world", "messages"]);
     assert!(output.status.success());
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(said.contains("skipped") && said.contains("firewall forgets"), "{said}");
     // A command that runs nothing fails, because it proves nothing.
-    let output = said_by_sim(&["run", file, "--json", "--world", "messages"]);
+    let output = run_sim(&["run", file, "--json", "--world", "messages"]);
     assert_eq!(output.status.code(), Some(2));
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(said.contains("\"skipped\":\"`firewall forgets node connections: primary`"), "{said}");

@@ -2,10 +2,10 @@
 
 use sim::report::{RunOptions, RunReport, WorldKind};
 
-use super::house::{self, assert_repeatable};
+use super::support::{self, assert_repeatable};
 
 fn report(file: &str, seed: u64) -> RunReport {
-    house::report(file, seed, &RunOptions { world: WorldKind::Turmoil, ..RunOptions::default() })
+    support::report(file, seed, &RunOptions { world: WorldKind::Turmoil, ..RunOptions::default() })
 }
 
 #[test]

@@ -100,7 +100,7 @@ impl Session for Seat {
 /// n1 is the primary for ten seconds, then stops answering. n2 takes over, and n1 returns as a
 /// standby.
 fn failover(seed: u64) -> (Workload, Pair) {
-    super::house::simulate(seed, async move {
+    super::support::simulate(seed, async move {
         let (pair, workload) = (Pair::default(), Workload::new(Streams::new(seed)));
         let hosts = [NodeId(1), NodeId(2)];
         pair.change(|stage| stage.primary = Some(NodeId(1)));
@@ -175,7 +175,7 @@ fn the_history_of_the_clients_depends_on_the_seed() {
 #[test]
 fn a_client_that_tries_other_members_leaves_a_stalled_primary() {
     let told_by_the_second = |tries_next_member| {
-        super::house::simulate(5, async move {
+        super::support::simulate(5, async move {
             let (pair, workload) = (Pair::default(), Workload::new(Streams::new(5)));
             pair.change(|stage| {
                 stage.primary = Some(NodeId(2));

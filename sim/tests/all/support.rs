@@ -23,7 +23,7 @@ pub(super) fn sim(arguments: &[&str]) -> Command {
 }
 
 /// Runs the program and returns its output.
-pub(super) fn said_by_sim(arguments: &[&str]) -> Output {
+pub(super) fn run_sim(arguments: &[&str]) -> Output {
     sim(arguments).output().expect("the program was built with this test")
 }
 
@@ -47,7 +47,7 @@ pub(super) fn assert_repeatable(profile: &str, seeds: &[u64], world: WorldKind) 
     }
     assert!(first.iter().all_unique(), "two seeds have the same trace");
     let fresh = ["trace-hash", profile, "--seed", &seeds[1].to_string(), "--world", world.name()];
-    let printed = String::from_utf8(said_by_sim(&fresh).stdout).expect("a number");
+    let printed = String::from_utf8(run_sim(&fresh).stdout).expect("a number");
     assert_eq!(printed.trim(), format!("{:016x}", first[1]), "in a fresh process");
 }
 
