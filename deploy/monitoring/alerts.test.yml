@@ -1,5 +1,5 @@
 # Tests of alerts.yml, for `promtool test rules`: each alert fires when it should, and a healthy cluster causes none.
-rule_files: [alerts.yml]
+rule_files: [../helm/pg-replica/alerts.yml]
 evaluation_interval: 15s
 tests:
   - name: a healthy cluster, even during a switchover

@@ -16,7 +16,7 @@ fn read(path: &str) -> String {
 #[test]
 fn every_alert_is_explained_in_the_runbook() {
     let runbook = read("docs/on-call/health-checks.md");
-    let rules = read("deploy/monitoring/alerts.yml");
+    let rules = read("deploy/helm/pg-replica/alerts.yml");
     let alerts: Vec<&str> = rules.split("- alert: ").skip(1).collect();
     assert!(!alerts.is_empty());
     for rule in alerts {
@@ -34,17 +34,17 @@ fn every_alert_is_explained_in_the_runbook() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn promtool_accepts_the_alerts_and_their_tests() {
     let Some(()) = tools::debian(&["prometheus"]) else { return };
-    for (verb, file) in [("check", "alerts.yml"), ("test", "alerts.test.yml")] {
+    for (verb, file) in [("check", "../helm/pg-replica/alerts.yml"), ("test", "alerts.test.yml")] {
         let file = source_path("deploy/monitoring").join(file);
         exits_with(0, Command::new("promtool").args([verb, "rules"]).arg(file));
     }
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn every_query_of_the_dashboard_has_data_and_only_a_failover_fires_an_alert() {
     let Some(()) = tools::debian(&["prometheus", "curl"]) else { return };
     let Some(mut cluster) = Cluster::builder().with_app().start() else { return };
@@ -53,7 +53,7 @@ fn every_query_of_the_dashboard_has_data_and_only_a_failover_fires_an_alert() {
     let config = format!(
         "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: ['{}']\n\
          scrape_configs: [{{job_name: pg_replica, static_configs: [{{targets: ['{}']}}]}}]\n",
-        source_path("deploy/monitoring/alerts.yml").display(),
+        source_path("deploy/helm/pg-replica/alerts.yml").display(),
         (1..=3).map(|host| cluster.hosts[host].api).join("', '")
     );
     let address = free_address();

@@ -1,1 +1,0 @@
-../helm/pg-replica/alerts.yml
