@@ -1,10 +1,10 @@
 # shellcheck shell=bash
-# Runs the steps of ci/check, ci/release-check and ci/soak, and has the commands that they share. A script sets $logs
-# to a directory, and defines a function `steps` with one line for each step:
+# Runs the steps of ci/check, ci/release-check, ci/nightly and ci/soak, and has the commands that they share. A script
+# sets $logs to a directory, and defines a function `steps` with one line for each step:
 #
 #   step PART NAME COMMAND…
 #
-# A command that exits with 3 cannot run on this machine. Each step appends "PART NAME VERDICT SECONDS COMMIT" to
+# A command that exits with 3 cannot run on this machine. Each step appends "PART NAME VERDICT SECONDS" to
 # $logs/results, and writes its output to $logs/NAME.log.
 # shellcheck disable=SC2154
 . ci/lib.sh
@@ -16,7 +16,6 @@ export CARGO_INCREMENTAL=0
 # Root can install whatever a test needs, so no test has a reason to skip itself.
 ((EUID != 0)) || export TESTS_MUST_RUN=1
 
-commit=$(git describe --always --dirty --abbrev=10 --exclude '*' 2>/dev/null || echo 0000001)
 jobs=$(nproc)
 chosen=()
 trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
@@ -37,12 +36,8 @@ choose() {
     done
 }
 
-# is_chosen PART NAME
-is_chosen() { ((${#chosen[@]} == 0)) || [[ " ${chosen[*]} " == *" $1 "* || " ${chosen[*]} " == *" $2 "* ]]; }
-
-# A script may redefine these two. `details_of NAME` prints further fields for a step's result.
-should_run() { is_chosen "$@"; }
-details_of() { :; }
+# should_run PART NAME. A script may redefine this.
+should_run() { ((${#chosen[@]} == 0)) || [[ " ${chosen[*]} " == *" $1 "* || " ${chosen[*]} " == *" $2 "* ]]; }
 
 step() {
     local part=$1 name=$2 began=$SECONDS code=0 verdict
@@ -55,7 +50,19 @@ step() {
         *) verdict=FAILED && tail -n 400 "$logs/$name.log" ;;
     esac
     echo "== $name: $verdict, $((SECONDS - began)) s"
-    echo "$part $name $verdict $((SECONDS - began)) $commit $(details_of "$name")" >>"$logs/results"
+    echo "$part $name $verdict $((SECONDS - began))" >>"$logs/results"
+}
+
+# summarize TITLE: prints the results. Returns 1 if a step failed or never ended, and 3 if one could not run.
+summarize() {
+    local part name
+    list_steps | while read -r part name; do
+        ! should_run "$part" "$name" || grep -q "^$part $name " "$logs/results" || echo "$part $name FAILED 0" >>"$logs/results"
+    done
+    echo "== $SECONDS s in total"
+    awk -v title="$1" '{ printf "   %-26s %5d s  %s\n", $2, $4, $3; count[$3]++ } END {
+        printf "steps of %s: %d passed, %d failed, %d not possible here\n", title, count["passed"], count["FAILED"], count["impossible"]
+        exit count["FAILED"] ? 1 : count["impossible"] ? 3 : 0 }' "$logs/results"
 }
 
 # Runs a function with steps that only compute, while the caller continues with steps that mostly wait.
@@ -78,8 +85,7 @@ sim() { when_idle "$target/debug/sim" "$@"; }
 sweep() {
     local world=()
     [[ $1 != turmoil ]] || world=(--world turmoil)
-    sim sweep "chaos/profiles/$1.toml" --seeds "$(seeds "$2")" --jobs "$jobs" --known-issues chaos/known-issues/simulated \
-        "${world[@]}" "${@:3}"
+    sim sweep "chaos/profiles/$1.toml" --seeds "$(seeds "$2")" --jobs "$jobs" "${world[@]}" "${@:3}"
 }
 
 chaos() { "$target/debug/chaos" --node "$CI_PROGRAM" "$@"; }
@@ -94,12 +100,29 @@ with_postgres() {
     PG_REPLICA_POSTGRES_BIN_DIR=$programs "${@:2}"
 }
 
+newest() { with_postgres 18 "$@"; }
+
+# matching REGEX OPTION…: runs the tests on real servers whose names match, including the ignored ones.
+matching() { in_memory server_tests --run-ignored all -E "test(/$1/)" "${@:2}"; }
+
+# The scenarios that exercise the commit fence, which depends on the version of PostgreSQL.
+fence_scenarios() {
+    run_scenarios scenarios/{requests/switchover,quorum/quorum-host-crash,rejoin/former-primary-rejoins-by-rewind}.toml \
+        scenarios/async/async-{host-crash,guard-and-node-killed,guard-and-node-frozen,host-frozen}.toml
+}
+
 deny() { use_tool cargo-deny && cargo-deny --locked check "$@"; }
+
+# The advisory database is on GitHub. Without it, the step is reported as impossible instead of as a finding.
+advisories() {
+    use_tool cargo-deny && cargo-deny fetch db || return 3
+    deny advisories
+}
 
 # Builds all tests, and the debug binaries of `pg_replica`, `sim` and `chaos`.
 build() { use_tool cargo-nextest && with_cached_crates "$target/debug" cargo test "${workspace[@]}" --no-run --tests; }
 
-# Prepares the release check and the soak, which test the optimized binary.
+# Prepares the runs that test the optimized binary.
 prepare_release_build() {
     ci/install --all-versions
     build

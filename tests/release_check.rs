@@ -1,96 +1,107 @@
-//! Tests which recorded results `ci/release-check` accepts. Each test uses a small repository of
-//! its own, and records results without running any step.
+//! Tests that only a complete release check on the same commit lets `deploy/release` publish. Each
+//! test has a small repository of its own, in which the steps and the uploads are simulated.
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
+/// Makes every step pass, unless `$VERDICT` has another verdict for the step `mutants`.
+const STEPS: &str = r#"
+prepare_release_build() { :; }
+step() {
+    local verdict=passed
+    [[ $2 != mutants ]] || verdict=${VERDICT:-passed}
+    ! should_run "$1" "$2" || echo "$1 $2 $verdict 1" >>"$logs/results"
+    [[ $2 != mutants ]] || eval "${MEANWHILE:-}"
+}
+"#;
+
+const COMMIT: &str = "git add --all && git -c user.name=test -c user.email=test@localhost \
+                      -c commit.gpgsign=false commit --quiet -m change && git tag --force v1.0.0";
+
 struct Repository(PathBuf);
 
 impl Repository {
-    /// A repository in which every step has passed.
-    fn checked(name: &str) -> Self {
+    fn new(name: &str) -> Self {
         let repository = Self(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
         let _ = fs::remove_dir_all(&repository.0);
         fs::create_dir_all(&repository.0).expect("the directory is writable");
+        let source = env!("CARGO_MANIFEST_DIR");
         repository.must(&format!(
-            "git init --quiet && cp -R '{}/ci' . && mkdir -p src sim docs chaos/profiles target \
+            "git init --quiet && mkdir -p deploy src target/bin && cp -R '{source}/ci' . \
+             && cp '{source}/deploy/release' deploy && echo '{STEPS}' >>ci/steps.sh \
              && echo /target >.gitignore && echo 'version = \"1.0.0\"' >Cargo.toml \
-             && echo '#' >ci/release-results \
-             && touch src/a sim/a docs/README.md chaos/profiles/a.toml",
-            env!("CARGO_MANIFEST_DIR")
+             && printf '## 1.0.0\\nNews\\n' >CHANGELOG.md && touch src/a \
+             && for name in docker cosign gh; do ln -s /bin/true target/bin/$name; done \
+             && {COMMIT}"
         ));
-        repository.commit("true");
-        repository.must(
-            "ci/release-check --steps | awk '{ print $1, $2, \"passed 1 abc 2000 1.0.0\", $3 }' \
-             >target/results && ci/release-check --export target/results",
-        );
-        repository.commit("true");
+        repository.build();
         repository
+    }
+
+    /// Leaves what the stages `packages` and `assemble` would.
+    fn build(&self) {
+        self.must(
+            "mkdir -p target/publish/{built/any,site/v1.0.0} \
+             && git rev-parse HEAD >target/publish/built/any/source \
+             && touch target/publish/site/v1.0.0/{IMAGES,INSTALL.md}",
+        );
     }
 
     fn run(&self, script: &str) -> Output {
         let mut shell = Command::new("bash");
-        shell.args(["-euc", script]).current_dir(&self.0);
-        shell.env("RELEASE_CHECK_DIR", self.0.join("target/local")).output().expect("bash runs")
+        shell.args(["-euc", &format!("PATH=$PWD/target/bin:$PATH; {script}")]).current_dir(&self.0);
+        shell.env_remove("CARGO_TARGET_DIR").env("XDG_CACHE_HOME", self.0.join("target"));
+        shell.env("GITHUB_REPOSITORY", "test/test").env("GH_TOKEN", "none");
+        shell.output().expect("bash runs")
     }
 
     #[track_caller]
-    fn must(&self, script: &str) -> String {
+    fn must(&self, script: &str) {
         let output = self.run(script);
         assert!(output.status.success(), "{script}: {output:?}");
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    }
-
-    fn commit(&self, change: &str) {
-        let options = "-c user.name=test -c user.email=test@localhost -c commit.gpgsign=false";
-        self.must(&format!("{change} && git add --all && git {options} commit --quiet -m change"));
-    }
-
-    fn stale_parts(&self) -> Vec<String> {
-        let output = self.run("ci/release-check --table");
-        let table = String::from_utf8_lossy(&output.stdout);
-        let stale = table.lines().filter(|row| row.contains(" stale "));
-        let parts: Vec<_> = stale.filter_map(|row| row.split(' ').nth(1)).map(Into::into).collect();
-        assert_eq!(output.status.success(), parts.is_empty(), "{output:?}");
-        parts
     }
 
     #[track_caller]
-    fn assert_stale(&self, stale: &str, still_passed: &str) {
-        let parts = self.stale_parts();
-        let is_stale = |part| parts.iter().any(|it| it == part);
-        assert!(is_stale(stale) && !is_stale(still_passed), "{parts:?}");
+    fn assert_refused(&self, reason: &str) {
+        let output = self.run("deploy/release publish");
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
     }
 }
 
+const NOT_CHECKED: &str = "has not passed the release check";
+
 #[test]
-fn a_pass_counts_only_while_the_product_and_its_tests_have_the_same_content() {
-    let repository = Repository::checked("release-check-content");
-    repository.commit("echo 'More prose.' >>docs/README.md");
-    assert!(repository.stale_parts().is_empty());
+fn a_pass_counts_only_for_its_own_commit() {
+    let repository = Repository::new("release-check-commit");
+    repository.assert_refused(NOT_CHECKED);
+    repository.must("ci/release-check && deploy/release publish");
 
-    repository.commit("echo true >>ci/kubernetes.sh");
-    repository.assert_stale("kubernetes", "recipes");
-    repository.commit("echo 'Run `ls`.' >>docs/README.md");
-    repository.assert_stale("recipes", "simulation");
-    repository.commit("echo changed >src/a");
-    assert!(repository.stale_parts().contains(&"simulation".into()));
-    repository.commit(": >src/a");
-    // The product has the same content as before.
-    repository.assert_stale("recipes", "simulation");
-
-    repository.must("echo uncommitted >src/b");
-    assert_eq!(repository.run("ci/release-check --table").status.code(), Some(2));
+    repository.must("echo changed >src/b");
+    repository.assert_refused("uncommitted changes");
+    assert_eq!(repository.run("ci/release-check").status.code(), Some(2));
+    repository.must(COMMIT);
+    repository.assert_refused(NOT_CHECKED);
+    repository.must("ci/release-check");
+    repository.assert_refused("was not built from this commit");
+    repository.build();
+    repository.must("deploy/release publish");
 }
 
 #[test]
-fn a_pass_can_be_carried_over_a_change_but_not_into_another_version() {
-    let repository = Repository::checked("release-check-carry-over");
-    repository.commit("echo changed >src/a");
-    assert!(repository.must("ci/release-check --carry-over plans").contains("abc (carried over)"));
-    repository.assert_stale("simulation", "plans");
-
-    repository.commit("echo 'version = \"1.0.1\"' >Cargo.toml");
-    assert_eq!(repository.run("ci/release-check --carry-over plans").status.code(), Some(2));
+fn a_partial_check_is_no_pass() {
+    let repository = Repository::new("release-check-partial");
+    for (command, code) in [
+        ("VERDICT=FAILED ci/release-check", 1),
+        ("VERDICT=impossible ci/release-check", 3),
+        ("MEANWHILE=exit ci/release-check", 1),
+        ("MEANWHILE='touch src/b' ci/release-check", 2),
+        ("ci/release-check gate", 0),
+    ] {
+        repository.must("ci/release-check");
+        assert_eq!(repository.run(command).status.code(), Some(code), "{command}");
+        repository.must("rm -f src/b");
+        repository.assert_refused(NOT_CHECKED);
+    }
 }

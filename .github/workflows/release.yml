@@ -10,17 +10,24 @@ permissions:
 concurrency: release
 
 jobs:
-  test:
+  check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
-      - run: deploy/release check tests
+          # The test of a rolling update builds an earlier commit.
+          fetch-depth: 0
+      - run: deploy/release check
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+        if: always()
+        with:
+          name: release-check
+          path: target/release-check
 
   build:
-    needs: test
+    needs: check
     permissions:
       contents: read
       packages: write
@@ -33,6 +40,10 @@ jobs:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with:
+          name: release-check
+          path: target/release-check
       - run: deploy/release tools packages
       - run: deploy/release images
         env:
@@ -40,7 +51,7 @@ jobs:
           GH_TOKEN: ${{ github.token }}
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
-          name: ${{ matrix.runner }}
+          name: built-${{ matrix.runner }}
           path: target/publish/built
 
   publish:
@@ -60,10 +71,16 @@ jobs:
           fetch-depth: 0
       - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with:
+          pattern: built-*
           path: target/publish/built
           merge-multiple: true
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with:
+          name: release-check
+          path: target/release-check
       - run: deploy/release tools
       - run: deploy/release assemble publish
         env:
           GH_TOKEN: ${{ github.token }}
+          LAST_WITH_OLD_KEY: ${{ vars.LAST_WITH_OLD_KEY }}
           RELEASE_KEY: ${{ secrets.RELEASE_KEY }}

@@ -49,7 +49,7 @@ jobs:
           chmod +x bin/sim &&
           bin/sim sweep --seeds "${GITHUB_RUN_NUMBER}000000000..${GITHUB_RUN_NUMBER}999999999"
           --shard "$SHARD/$SHARDS" --within 120m --jobs "$(nproc)" --keep-going
-          --known-issues chaos/known-issues/simulated --results "shard-$SHARD.json"
+          --results "shard-$SHARD.json"
         env:
           SHARD: ${{ matrix.shard }}
           SHARDS: ${{ strategy.job-total }}

@@ -25,13 +25,3 @@ jobs:
             target/soak
             target/chaos-failures
             target/fuzz/failures
-
-  interruptions:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 240
-    steps:
-      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
-        with:
-          persist-credentials: false
-      - uses: Swatinem/rust-cache@9d47c6ad4b02e050fd481d890b2ea34778fd09d6 # v2.7.8
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ci/release-check interruptions

@@ -26,7 +26,7 @@ fn until_done(cluster: &Cluster, words: &str) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_cluster_comes_back_when_all_addresses_have_changed() {
     let Some(mut cluster) = started() else { return };
     cluster.stop(&[1, 2, 3]);
@@ -37,7 +37,7 @@ fn a_cluster_comes_back_when_all_addresses_have_changed() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_removed_member_stops_logging_in() {
     let Some(cluster) = Cluster::builder().members(5).start() else { return };
     let removed = cluster.standbys()[1];
@@ -46,7 +46,7 @@ fn a_removed_member_stops_logging_in() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_member_that_has_missed_its_removal_stops_logging_in() {
     let Some(cluster) = Cluster::builder().members(5).start() else { return };
     let removed = cluster.standbys()[1];
@@ -117,7 +117,7 @@ fn a_replaced_member_keeps_its_name_and_its_tags() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_primary_whose_data_directory_is_renamed_is_killed() {
     let Some(cluster) = started() else { return };
     let first = cluster.primary();
@@ -155,7 +155,7 @@ fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_only_living_standby_is_not_tagged_no_failover() {
     let Some(mut cluster) = started() else { return };
     until_done(&cluster, "config set mode=quorum-sync");
@@ -187,7 +187,7 @@ fn await_status(cluster: &Cluster, host: usize, text: &str) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
     let Some(mut cluster) = recovered("mode=async") else { return };
     let secret = cluster.path(1, "secret");
@@ -203,7 +203,7 @@ fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn with_wait_for_all_lost_members_elect_only_on_a_request() {
     let Some(mut cluster) = recovered("wait_for_all=true") else { return };
     cluster.start(&[2, 3]);
@@ -215,7 +215,7 @@ fn with_wait_for_all_lost_members_elect_only_on_a_request() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_member_that_only_the_lost_ones_knew_stops_too() {
     let Some(mut cluster) = started() else { return };
     cluster.stop(&[1]);

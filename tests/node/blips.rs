@@ -68,7 +68,7 @@ fn blips_within_the_failover_timeout_are_harmless_in_quorum_sync_mode() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn blips_within_the_failover_timeout_are_harmless_in_async_mode() {
     short_blips_are_harmless(Mode::Async);
 }
@@ -92,19 +92,19 @@ fn three_seconds_without_a_majority_cost_only_a_pause_in_async_mode() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn up_to_ten_seconds_without_a_majority_cost_only_a_pause_in_async_mode() {
     a_lost_majority_costs_only_a_pause(Mode::Async, &[8_000, 10_000]);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn up_to_ten_seconds_without_a_majority_cost_only_a_pause_in_quorum_sync_mode() {
     a_lost_majority_costs_only_a_pause(Mode::QuorumSync, &[3_000, 8_000, 10_000]);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn all_twelve_blips_are_harmless_with_a_failover_timeout_of_five_seconds() {
     let builder = Cluster::builder().set("settings.failover_timeout_ms=5000");
     let Some(mut cluster) = start(builder) else { return };
@@ -243,25 +243,25 @@ fn a_replaced_quorum_sync_primary_serves_nobody_and_is_killed_when_its_links_ret
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_replaced_async_primary_serves_nobody_and_is_killed_when_its_links_return() {
     a_replaced_primary_serves_nobody(Mode::Async, KilledWhen::LinksReturn);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_replaced_quorum_sync_primary_that_stays_cut_off_is_killed_after_unresponsive_ms() {
     a_replaced_primary_serves_nobody(Mode::QuorumSync, KilledWhen::UnresponsiveTimePasses);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_replaced_async_primary_that_stays_cut_off_is_killed_after_unresponsive_ms() {
     a_replaced_primary_serves_nobody(Mode::Async, KilledWhen::UnresponsiveTimePasses);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_fenced_primary_acknowledges_nothing_after_its_node_and_its_guard_have_died() {
     for mode in [Mode::QuorumSync, Mode::Async] {
         let Some(mut cluster) = start(Cluster::builder().mode(mode)) else { return };
@@ -318,21 +318,21 @@ fn a_large_transaction_finishes(builder: Builder, fault: LinkFault) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_slow_link_of_one_megabit_does_not_stop_two_servers() {
     let fault = LinkFault { kbit: Some(1_000), ..LinkFault::default() };
     a_large_transaction_finishes(Cluster::builder().witnesses(&[3]), fault);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_slow_link_with_latency_and_loss_does_not_stop_two_servers() {
     let fault = LinkFault { extra: Duration::from_millis(100), loss: 0.01, ..LinkFault::default() };
     a_large_transaction_finishes(Cluster::builder().witnesses(&[3]), fault);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_slow_link_of_three_megabits_causes_no_failover_among_three_servers() {
     let fault = LinkFault { kbit: Some(3_000), ..LinkFault::default() };
     a_large_transaction_finishes(Cluster::builder(), fault);

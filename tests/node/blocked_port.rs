@@ -53,7 +53,7 @@ fn an_async_primary_stays_while_clients_write_and_hands_over_when_they_stop() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_async_primary_that_is_stopped_soon_after_the_block_hands_over_first() {
     let Some((mut cluster, ledger)) = with_blocked_primary(Mode::Async) else { return };
     let former = cluster.primary();
@@ -66,7 +66,7 @@ fn an_async_primary_that_is_stopped_soon_after_the_block_hands_over_first() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn standbys_stream_directly_again_once_the_port_is_open() {
     let Some((mut cluster, ledger)) = with_blocked_primary(Mode::Async) else { return };
     let primary = cluster.primary();
@@ -81,7 +81,7 @@ fn standbys_stream_directly_again_once_the_port_is_open() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_synchronous_primary_stays_and_its_commits_promptly_continue_through_the_nodes() {
     let Some((cluster, ledger)) = with_blocked_primary(Mode::QuorumSync) else { return };
     let primary = cluster.primary();
@@ -114,7 +114,7 @@ fn a_primary_whose_port_is_blocked_for_everyone_is_promptly_replaced() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn no_primary_is_deposed_while_all_replication_goes_through_the_nodes() {
     let Some(mut cluster) = healthy(Mode::QuorumSync) else { return };
     let first = cluster.primary();
@@ -147,7 +147,7 @@ fn no_primary_is_deposed_while_all_replication_goes_through_the_nodes() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_unreachable_standby_with_the_most_wal_promptly_hands_it_over() {
     let Some(mut cluster) = healthy(Mode::QuorumSync) else { return };
     let primary = cluster.primary();
@@ -170,7 +170,7 @@ fn an_unreachable_standby_with_the_most_wal_promptly_hands_it_over() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_async_primary_that_can_only_call_out_keeps_the_commits_that_no_standby_has() {
     let Some(mut cluster) = healthy(Mode::Async) else { return };
     let primary = cluster.primary();
@@ -193,7 +193,7 @@ fn an_async_primary_that_can_only_call_out_keeps_the_commits_that_no_standby_has
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn suspended_walsenders_are_promptly_resumed() {
     let Some(cluster) = healthy(Mode::QuorumSync) else { return };
     let primary = cluster.primary();

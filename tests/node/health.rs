@@ -78,13 +78,13 @@ fn a_primary_with_a_full_disk_switches_over() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_primary_with_a_full_disk_loses_no_row_in_async_mode() {
     switches_over_from_a_full_disk(Mode::Async);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn if_all_disks_are_full_the_primary_stays_and_serves_reads() {
     let Some(mut cluster) = with_small_data_disks(Mode::QuorumSync) else {
         return;
@@ -143,7 +143,7 @@ fn the_verdict_follows_the_loss_of_one_host_and_then_of_the_majority() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_missing_library_makes_a_new_member_unfit_and_costs_it_no_other_parameter() {
     let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
     let libraries = cluster.psql(1, "select setting from pg_config where name = 'PKGLIBDIR'");
@@ -176,7 +176,7 @@ fn a_missing_library_makes_a_new_member_unfit_and_costs_it_no_other_parameter() 
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_replaced_binary_is_reported_until_a_rolling_restart() {
     let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().build() else { return };
     // The hosts get a private copy of the binaries, which the test can update as `apt` would.
@@ -207,7 +207,7 @@ fn a_replaced_binary_is_reported_until_a_rolling_restart() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn overlapping_reboots_are_an_outage_and_not_a_switchover() {
     let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
     cluster.wait_for(Condition::Healthy);
@@ -228,7 +228,7 @@ fn overlapping_reboots_are_an_outage_and_not_a_switchover() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_wrong_clock_is_reported_for_its_own_host() {
     let Some(cluster) = Cluster::builder().with_clocks().start() else { return };
     cluster.set_clock(2, 30);
@@ -239,7 +239,7 @@ fn a_wrong_clock_is_reported_for_its_own_host() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_standby_whose_replay_waits_for_a_stuck_checkpointer_is_unfit() {
     let Some(cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
     let primary = cluster.primary();
@@ -263,7 +263,7 @@ fn a_standby_whose_replay_waits_for_a_stuck_checkpointer_is_unfit() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_healthy_primary_that_refuses_clients_is_not_ok() {
     let Some(cluster) = Cluster::builder().with_app().start() else { return };
     let primary = cluster.primary();
@@ -296,7 +296,7 @@ fn a_healthy_primary_that_refuses_clients_is_not_ok() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_stream_from_a_former_primary_does_not_hide_an_outage() {
     let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
     cluster.wait_for(Condition::Healthy);
@@ -334,7 +334,7 @@ fn a_stream_from_a_former_primary_does_not_hide_an_outage() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn standbys_that_cannot_reach_each_other_are_not_ready_for_a_failover() {
     let Some(mut cluster) = Cluster::builder().in_namespaces().start() else { return };
     cluster.wait_for(Condition::Verdict(Verdict::Ok));
@@ -350,7 +350,7 @@ fn standbys_that_cannot_reach_each_other_are_not_ready_for_a_failover() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_open_transaction_does_not_look_like_a_stalled_replay() {
     let Some(cluster) = Cluster::builder().with_app().start() else { return };
     cluster.sql("create table filler (number int)");
@@ -369,7 +369,7 @@ fn an_open_transaction_does_not_look_like_a_stalled_replay() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_outage_that_force_quorum_ends_is_recorded_from_the_loss_of_the_majority() {
     for primary_survives in [false, true] {
         let Some(mut cluster) = Cluster::builder().in_namespaces().start() else { return };
@@ -394,7 +394,7 @@ fn an_outage_that_force_quorum_ends_is_recorded_from_the_loss_of_the_majority() 
 
 /// Nobody who saw the outage begin is still running when it ends.
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_history_gives_a_lower_bound_if_all_hosts_have_rebooted() {
     let Some(mut cluster) = Cluster::builder().start() else { return };
     let primary = cluster.primary();
@@ -410,7 +410,7 @@ fn the_history_gives_a_lower_bound_if_all_hosts_have_rebooted() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn elections_back_off_while_all_wal_disks_are_full() {
     let Some(mut cluster) = Cluster::builder().with_small_disks().with_app().start() else {
         return;

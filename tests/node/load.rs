@@ -98,13 +98,13 @@ fn survives_load(mode: Mode) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn five_hundred_connections_cause_no_failover_and_no_slow_switchover_in_quorum_sync_mode() {
     survives_load(Mode::QuorumSync);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn five_hundred_connections_cause_no_failover_and_no_slow_switchover_in_async_mode() {
     survives_load(Mode::Async);
 }
@@ -139,13 +139,13 @@ fn switches_over_with_large_sessions(mode: Mode) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn sessions_that_have_read_all_of_shared_buffers_delay_no_switchover_in_quorum_sync_mode() {
     switches_over_with_large_sessions(Mode::QuorumSync);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn sessions_that_have_read_all_of_shared_buffers_delay_no_switchover_in_async_mode() {
     switches_over_with_large_sessions(Mode::Async);
 }

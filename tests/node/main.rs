@@ -1,7 +1,7 @@
 //! Tests of `pg_replica` itself: its command line, and clusters with real PostgreSQL. They use the
 //! harness in `tests/harness`.
 //!
-//! The gate runs the tests here that are not `#[ignore]`d, and the release check runs all of them.
+//! The gate runs the tests here that are not `#[ignore]`d, and `ci/nightly` runs all of them.
 #![allow(clippy::disallowed_methods, reason = "the tests wait for real processes")]
 
 mod access_rules;

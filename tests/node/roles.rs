@@ -45,7 +45,7 @@ fn no_role_can_keep_a_slot_from_being_copied() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_copies_of_a_slot_advance_in_any_database() {
     let Some((cluster, primary)) = cluster() else { return };
     cluster.psql(primary, "create database shop");

@@ -14,7 +14,7 @@ use pg_replica_cli::demo::{kill_member, processes_in};
 use pg_replica_protocol::control::Mode;
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn killing_the_demo_ends_its_nodes_guards_and_postgres() {
     let Some(_) = Postgres::under_test() else { return };
     let directory = Directory::on_disk();

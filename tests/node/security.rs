@@ -278,7 +278,7 @@ fn only_data_members_get_replication_through_the_members_port(cluster: &SecureCl
 
 /// The file of n5 even names the removed member.
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_new_node_does_not_follow_a_removed_member() {
     let Some(mut cluster) = SecureCluster::start() else { return };
     cluster.start(&[5]);
@@ -432,7 +432,7 @@ fn a_node_without_state_shows_only_itself() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_removed_member_gets_no_memory_for_a_long_message() {
     let Some(cluster) = SecureCluster::start_with_n4() else { return };
     let long = Request::Survey { lost: (0..20_000).map(NodeId).collect() };
@@ -446,7 +446,7 @@ fn a_removed_member_gets_no_memory_for_a_long_message() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_removed_member_cannot_report_a_split() {
     let Some(cluster) = SecureCluster::start() else { return };
     for _ in 0..5 {

@@ -48,7 +48,7 @@ fn either_server_can_fail_without_losing_a_commit_or_a_routed_session() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_operator_chooses_between_waiting_for_a_lost_single_copy_and_losing_commits() {
     let Some((mut cluster, primary, standby)) = pair() else { return };
     cluster.kill(standby);
@@ -94,7 +94,7 @@ fn assert_fails_over(fault: fn(&mut Cluster, usize, usize)) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_primary_that_accepts_no_connections_is_replaced() {
     assert_fails_over(|cluster, primary, standby| {
         cluster.block(&[CLIENTS, standby, WITNESS], &[primary], None);
@@ -113,7 +113,7 @@ fn a_primary_that_reaches_only_the_witness_is_replaced() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn retransmissions_of_clients_that_get_no_answer_do_not_keep_a_primary() {
     assert_fails_over(|cluster, primary, standby| {
         cluster.cut_link(primary, standby);
@@ -122,7 +122,7 @@ fn retransmissions_of_clients_that_get_no_answer_do_not_keep_a_primary() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn probes_do_not_close_a_session_that_would_have_survived_an_outage() {
     let Some((mut cluster, primary, standby)) = pair_from(Cluster::builder().in_namespaces())
     else {
@@ -145,7 +145,7 @@ fn probes_do_not_close_a_session_that_would_have_survived_an_outage() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_primary_keeps_its_clients_if_the_standby_reaches_only_the_witness() {
     let Some((mut cluster, primary, standby)) = pair_from(Cluster::builder().in_namespaces())
     else {
@@ -170,7 +170,7 @@ fn a_primary_keeps_its_clients_if_the_standby_reaches_only_the_witness() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_idle_single_copy_is_replaced_by_a_standby_that_has_its_last_commit() {
     let Some((mut cluster, primary, standby)) = pair_from(Cluster::builder().in_namespaces())
     else {
@@ -189,7 +189,7 @@ fn an_idle_single_copy_is_replaced_by_a_standby_that_has_its_last_commit() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_single_copy_that_reboots_does_not_wait_for_its_dead_standby() {
     let Some((mut cluster, primary, standby)) = pair() else { return };
     let ledger = Ledger::start(&cluster);
@@ -237,7 +237,7 @@ fn restore_witness(cluster: &mut Cluster, is_standby_node_running: bool) -> usiz
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restored_witness_does_not_elect_a_standby_that_knows_of_the_single_copy() {
     let Some((mut cluster, primary, _)) = pair_from(Cluster::builder().in_namespaces()) else {
         return;
@@ -255,7 +255,7 @@ fn a_restored_witness_does_not_elect_a_standby_that_knows_of_the_single_copy() {
 
 /// No running member has any record of the single copy, so the guarantees exclude this case.
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_election_after_a_restored_witness_has_forgotten_the_single_copy_warns_of_missing_commits() {
     let Some((mut cluster, primary, _)) = pair() else { return };
     let standby = restore_witness(&mut cluster, false);
@@ -271,7 +271,7 @@ fn an_election_after_a_restored_witness_has_forgotten_the_single_copy_warns_of_m
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn maintenance_pauses_writes_for_less_than_a_second() {
     let Some((mut cluster, primary, standby)) = pair() else { return };
     let ledger = Ledger::start(&cluster);

@@ -7,7 +7,7 @@ const SUBSCRIBER: usize = 5;
 const SWITCHOVERS: usize = 20;
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_subscriber_receives_every_row_exactly_once_through_twenty_switchovers() {
     let builder = Cluster::builder().with_app().set("postgres.parameters.wal_level=logical");
     let Some(mut cluster) = builder.start() else { return };

@@ -117,7 +117,7 @@ fn a_lock_queue_on_pg_class_neither_gets_the_primary_killed_nor_blocks_a_switcho
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_switchover_in_async_mode_loses_nothing_if_its_shutdown_is_killed() {
     let builder = Cluster::builder().mode(Mode::Async).set("settings.failover_timeout_ms=200");
     let Some(cluster) = builder.with_app().start() else { return };
@@ -161,7 +161,7 @@ fn a_member_without_the_extension_names_the_package_and_creates_no_database() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_observer_gets_a_worker_slot_and_survives_a_signal_and_a_deleted_socket() {
     let builder = Cluster::builder().members(1).mode(Mode::Async).with_app();
     let Some(mut cluster) = builder.start() else { return };

@@ -169,7 +169,7 @@ fn a_rolling_update_replaces_the_binary_of_every_member_without_an_error_for_cli
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_cluster_fails_over_between_releases_and_can_roll_back_until_the_update_is_finalized() {
     let Some((old, new)) = Release::old_and_new() else { return };
     let Some(mut update) = Update::start(&old) else { return };
@@ -195,7 +195,7 @@ fn a_cluster_fails_over_between_releases_and_can_roll_back_until_the_update_is_f
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_old_release_is_refused_after_the_update_is_finalized() {
     let Some((old, new)) = Release::old_and_new() else { return };
     let Some(mut update) = Update::start(&old) else { return };

@@ -1,8 +1,7 @@
 //! Tests the commit fence by freezing a real server until its lease has expired, and counting the
 //! commits that the server acknowledges after it resumes.
 //!
-//! `FREEZES=300` sets the number of freezes. `ci/release-check` runs this on two PostgreSQL
-//! versions.
+//! `FREEZES=300` sets the number of freezes. `ci/nightly` runs this on two PostgreSQL versions.
 
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;

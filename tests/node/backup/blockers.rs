@@ -9,7 +9,7 @@ use super::{
 };
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn each_stanza_is_restored_with_its_own_passphrase() {
     let Some((mut cluster, mut storage)) = cluster_with_a_backup() else { return };
     cluster.admin("access grant viewer colleague");
@@ -31,7 +31,7 @@ fn each_stanza_is_restored_with_its_own_passphrase() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_cluster_without_the_usual_databases_is_restored() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let primary = cluster.primary();
@@ -48,7 +48,7 @@ fn a_cluster_without_the_usual_databases_is_restored() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_cluster_that_was_made_read_only_after_an_accident_is_restored() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let point = RestorePoint::mark(&cluster);
@@ -62,7 +62,7 @@ fn a_cluster_that_was_made_read_only_after_an_accident_is_restored() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_saved_parameter_with_which_postgres_cannot_start_blocks_nothing() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.sql(INSERT);
@@ -74,7 +74,7 @@ fn a_saved_parameter_with_which_postgres_cannot_start_blocks_nothing() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn only_local_logins_remain_if_the_saved_settings_are_damaged() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     exits_with(0, cluster.admin_command("config set").arg("hba=host all intruder all trust"));
@@ -96,7 +96,7 @@ fn only_local_logins_remain_if_the_saved_settings_are_damaged() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_later_stanza_that_was_never_used_casts_no_doubt_on_the_saved_settings() {
     let Some((cluster, storage)) = cluster_with_a_backup() else { return };
     let stanza = stanza_in(&cluster.admin("backup now"));
@@ -110,7 +110,7 @@ fn a_later_stanza_that_was_never_used_casts_no_doubt_on_the_saved_settings() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_missing_history_file_matters_only_to_a_backup_that_needs_it() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let earlier = labels(&storage).remove(0);
@@ -141,7 +141,7 @@ begin
 end $$";
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_point_that_spans_two_segments_is_found() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.sql(INSERT);

@@ -539,13 +539,13 @@ fn run_seeds(is_s3: bool) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_equals_that_of_plain_pgbackrest_on_a_shared_disk() {
     run_seeds(false);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_equals_that_of_plain_pgbackrest_on_s3() {
     run_seeds(true);
 }

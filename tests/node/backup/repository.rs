@@ -27,7 +27,7 @@ fn assert_latest_is_restorable(cluster: &mut Cluster, storage: &Storage, content
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_successor_does_not_share_a_backup_with_a_frozen_primary() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.sql("create table big as select md5(n::text) from generate_series(1, 500000) n");
@@ -51,7 +51,7 @@ fn a_successor_does_not_share_a_backup_with_a_frozen_primary() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_primary_that_loses_its_mount_keeps_its_wal_for_the_real_repository() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let primary = cluster.primary();
@@ -71,7 +71,7 @@ fn a_primary_that_loses_its_mount_keeps_its_wal_for_the_real_repository() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn corrupt_pages_are_reported_and_the_last_clean_backup_does_not_expire() {
     let Some((cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks())) else {
         return;
@@ -96,7 +96,7 @@ fn corrupt_pages_are_reported_and_the_last_clean_backup_does_not_expire() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_new_backup_follows_when_a_failover_abandons_the_timeline_of_the_last_one() {
     let Some((mut cluster, storage)) = builder().and_then(|it| with_a_backup(it.mode(Mode::Async)))
     else {
@@ -117,7 +117,7 @@ fn a_new_backup_follows_when_a_failover_abandons_the_timeline_of_the_last_one() 
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_last_commits_are_archived_even_if_the_standbys_stop_first() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let primary = cluster.primary();
@@ -149,7 +149,7 @@ const COMMIT_ACROSS_SEGMENTS: &str = "do $$ begin
 end $$";
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_commit_that_ends_in_an_unarchived_segment_is_not_overlooked() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.admin("config set parameters.archive_timeout=1h parameters.autovacuum=off");
@@ -165,7 +165,7 @@ fn a_commit_that_ends_in_an_unarchived_segment_is_not_overlooked() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_passphrase_in_the_environment_encrypts_the_backups() {
     let Some(mut cluster) = builder().and_then(|builder| builder.build()) else { return };
     for launcher in &mut cluster.launchers {
@@ -187,7 +187,7 @@ fn a_passphrase_in_the_environment_encrypts_the_backups() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn disabling_backups_or_their_encryption_needs_a_confirmation_and_shows_in_status() {
     let Some(cluster) = builder().and_then(|builder| builder.start()) else { return };
     let is_configured = || cluster.metric(cluster.primary(), "pg_replica_backups_configured") > 0.0;
@@ -211,7 +211,7 @@ fn disabling_backups_or_their_encryption_needs_a_confirmation_and_shows_in_statu
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn status_reports_the_last_verification_until_the_damaged_backup_is_gone() {
     let Some((cluster, storage)) = cluster_with_a_backup() else { return };
     await_status(&cluster, "pgbackrest verify found no errors");
@@ -235,7 +235,7 @@ fn status_reports_the_last_verification_until_the_damaged_backup_is_gone() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn backups_start_although_stanza_create_was_interrupted() {
     let Some((cluster, storage)) = cluster_with_a_backup() else { return };
     let info = storage.read(&storage.find("/archive.info")[0]);
@@ -258,7 +258,7 @@ fn backups_start_although_stanza_create_was_interrupted() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn backups_continue_while_a_damaged_first_segment_makes_the_verification_fail() {
     let Some((cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks())) else {
         return;
@@ -275,7 +275,7 @@ fn backups_continue_while_a_damaged_first_segment_makes_the_verification_fail() 
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_backup_waits_for_the_archiver_and_any_pgbackrest_option_can_be_set() {
     let Some((cluster, storage)) = cluster_with_a_backup() else { return };
     let misspelt = cluster.try_admin("config set backup.archive_timeuot=9").unwrap_err();
@@ -299,7 +299,7 @@ fn a_backup_waits_for_the_archiver_and_any_pgbackrest_option_can_be_set() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_clock_that_jumps_past_the_retention_period_expires_only_surplus_backups() {
     let Some((cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks())) else {
         return;
@@ -319,7 +319,7 @@ fn a_clock_that_jumps_past_the_retention_period_expires_only_surplus_backups() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn lowering_the_retention_frees_a_full_repository() {
     let Some((mut cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks()))
     else {
@@ -342,7 +342,7 @@ fn lowering_the_retention_frees_a_full_repository() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn backups_continue_after_a_switchover_to_another_time_zone_and_after_a_wrong_clock() {
     let Some(mut cluster) = builder().and_then(|it| it.with_clocks().build()) else { return };
     for (host, zone) in [(1, "UTC-12"), (2, "UTC"), (3, "UTC+11")] {
@@ -368,7 +368,7 @@ fn backups_continue_after_a_switchover_to_another_time_zone_and_after_a_wrong_cl
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn removing_a_member_names_the_secrets_that_it_still_holds() {
     let Some(mut cluster) =
         builder().and_then(|it| it.witnesses(&[3, 4]).mode(Mode::Async).start())

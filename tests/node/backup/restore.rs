@@ -81,7 +81,7 @@ fn add_tablespace(cluster: &Cluster, storage: &Storage) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_follows_the_newest_timeline_unless_the_operator_chooses_another() {
     let Some((mut cluster, storage)) = builder().and_then(|it| with_a_backup(it.mode(Mode::Async)))
     else {
@@ -106,7 +106,7 @@ fn a_restore_follows_the_newest_timeline_unless_the_operator_chooses_another() {
 
 /// PostgreSQL then records a timeline that ends before it begins.
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_cluster_that_was_restored_to_a_time_before_a_switchover_can_fail_over() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let point = RestorePoint::mark(&cluster);
@@ -134,7 +134,7 @@ fn a_cluster_that_was_restored_to_a_time_before_a_switchover_can_fail_over() {
 /// The epochs in such a directory are higher than those of the restored cluster. If the old cluster
 /// came from a restore too, the directory is also marked as adopted.
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_member_that_has_kept_its_data_directory_from_before_a_restore_is_not_elected() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     lose_all_hosts_and_restore(&mut cluster, &["--from", &storage.file]);
@@ -167,7 +167,7 @@ fn a_member_that_has_kept_its_data_directory_from_before_a_restore_is_not_electe
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_accepts_a_restore_point_an_lsn_a_label_and_a_timeline() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let listed = cluster.admin("backup list");
@@ -205,7 +205,7 @@ fn a_restore_accepts_a_restore_point_an_lsn_a_label_and_a_timeline() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_without_a_target_stops_at_a_gap_only_if_the_operator_accepts_that() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let point = RestorePoint::mark(&cluster);
@@ -230,7 +230,7 @@ fn a_restore_without_a_target_stops_at_a_gap_only_if_the_operator_accepts_that()
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_cluster_with_a_new_ca_and_a_replaced_member_is_restored_on_its_own_hosts() {
     let with_certificates = |cluster: &Cluster, number| {
         let file = |name: &str| cluster.directory.path(&format!("tls/{name}"));
@@ -278,7 +278,7 @@ fn a_cluster_with_a_new_ca_and_a_replaced_member_is_restored_on_its_own_hosts() 
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_cluster_whose_first_member_is_a_witness_is_restored() {
     let Some((mut cluster, storage)) =
         builder().and_then(|it| with_a_backup(it.witnesses(&[1]).mode(Mode::Async)))
@@ -297,7 +297,7 @@ fn a_cluster_whose_first_member_is_a_witness_is_restored() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn restored_members_keep_their_tags() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.start(&[4]);
@@ -322,7 +322,7 @@ fn restored_members_keep_their_tags() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn no_cluster_is_bootstrapped_if_two_members_were_restored() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     clear_hosts(&mut cluster);
@@ -336,7 +336,7 @@ fn no_cluster_is_bootstrapped_if_two_members_were_restored() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let hba_file = |cluster: &Cluster, host| cluster.path(host, "data/pg_hba.conf");
@@ -387,7 +387,7 @@ fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn broken_configuration_files_and_missing_includes_do_not_block_a_restore() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let data = cluster.data_dir(cluster.primary());
@@ -407,7 +407,7 @@ fn broken_configuration_files_and_missing_includes_do_not_block_a_restore() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_replays_a_tablespace_and_a_prepared_transaction_that_are_long_gone() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.admin("config set parameters.max_prepared_transactions=5 --restart");
@@ -426,7 +426,7 @@ fn a_restore_replays_a_tablespace_and_a_prepared_transaction_that_are_long_gone(
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_warns_of_a_database_that_was_being_dropped() {
     let Some((cluster, storage)) = cluster_with_a_backup() else { return };
     let primary = cluster.primary();
@@ -440,7 +440,7 @@ fn a_restore_warns_of_a_database_that_was_being_dropped() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_refuses_to_overwrite_a_tablespace_that_is_newer_than_the_backup() {
     let Some((cluster, storage)) = cluster_with_a_backup() else { return };
     add_tablespace(&cluster, &storage);
@@ -452,7 +452,7 @@ fn a_restore_refuses_to_overwrite_a_tablespace_that_is_newer_than_the_backup() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_interrupted_restore_with_a_tablespace_can_be_repeated() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     add_tablespace(&cluster, &storage);
@@ -468,7 +468,7 @@ fn an_interrupted_restore_with_a_tablespace_can_be_repeated() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_resumed_restore_notices_that_its_tablespace_was_replaced_or_removed() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     add_tablespace(&cluster, &storage);
@@ -497,7 +497,7 @@ fn a_resumed_restore_notices_that_its_tablespace_was_replaced_or_removed() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn members_create_no_empty_database_after_a_failed_restore() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.sql(INSERT);
@@ -525,7 +525,7 @@ fn members_create_no_empty_database_after_a_failed_restore() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_standby_is_created_from_a_backup() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     cluster.admin("switchover --yes");
@@ -547,7 +547,7 @@ fn a_standby_is_created_from_a_backup() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_list_of_backups_fails_unless_the_repository_can_be_read() {
     let Some((cluster, mut storage)) = cluster_with_a_backup() else { return };
     let list = |exit_code, from: &str| {

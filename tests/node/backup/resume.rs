@@ -36,7 +36,7 @@ pub(super) fn restore_until_stuck(cluster: &mut Cluster, storage: &Storage, segm
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_recovery_retries_a_fetch_and_the_next_attempt_copies_only_what_has_changed() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let early = RestorePoint::mark(&cluster);
@@ -64,7 +64,7 @@ fn a_recovery_retries_a_fetch_and_the_next_attempt_copies_only_what_has_changed(
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_can_be_run_again_after_a_kill_at_any_time() {
     const KILLS: u32 = 12;
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
@@ -89,7 +89,7 @@ fn a_restore_can_be_run_again_after_a_kill_at_any_time() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_corrected_parameter_replaces_the_wrong_one() {
     let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let restore_with = |parameter: &str| {

@@ -51,7 +51,7 @@ fn assert_secrets_are_hidden_from_viewers(cluster: &Cluster) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_times() {
     let Some(seaweedfs) = tools::conda("seaweedfs") else { return };
     let Some(mut cluster) = builder().and_then(|builder| builder.start()) else { return };
@@ -96,7 +96,7 @@ fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_tim
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_restore_over_broken_connections_is_exact() {
     let Some(seaweedfs) = tools::conda("seaweedfs") else { return };
     let builder = builder().map(|it| it.set("postgres.initdb_options=['--wal-segsize=1']"));

@@ -82,31 +82,31 @@ fn are_told_the_truth(names: [&'static str; 4], fault: Fault) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn drivers_see_no_error_in_switchovers() {
     are_told_the_truth(DRIVERS, Fault::Switchover);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn drivers_are_told_the_truth_in_crashes() {
     are_told_the_truth(DRIVERS, Fault::Crash);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn drivers_are_told_the_truth_when_the_primary_freezes() {
     are_told_the_truth(DRIVERS, Fault::Freeze);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn frameworks_see_no_error_in_switchovers() {
     are_told_the_truth(FRAMEWORKS, Fault::Switchover);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn frameworks_are_told_the_truth_in_crashes() {
     are_told_the_truth(FRAMEWORKS, Fault::Crash);
 }

@@ -12,7 +12,7 @@ use super::{RECOMMENDED_CHECKS, app_url_at, start_haproxy};
 const CHECKS_OF_PATRONI: &str = "inter 3s fall 3 rise 2";
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn clients_of_haproxy_and_libpq_write_again_after_a_failover() {
     let Some(()) = tools::debian(&["haproxy"]) else { return };
     let Some(mut cluster) = Cluster::builder().with_app().start() else { return };

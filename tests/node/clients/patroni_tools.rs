@@ -66,7 +66,7 @@ fn time_in(span: &str) -> String {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn check_patroni_callbacks_and_scripts_work_unchanged() {
     let hook = |cluster: &Cluster, _| {
         vec![format!("hooks.on_role_change=['{} \"$@\"']", cluster.directory.path("callback"))]

@@ -41,7 +41,7 @@ fn download_source(directory: &Directory, package: &str) {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_regression_suite_of_postgresql_passes_through_the_router() {
     let Some(()) = tools::debian(&["bzip2", "postgresql"]) else { return };
     let mut provide = Command::new(source_path(".cargo/provide-postgres"));

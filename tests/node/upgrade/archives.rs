@@ -8,7 +8,7 @@ use harness::{Cluster, Condition, LIMIT, assert_contains, within};
 use super::{MEMBERS, UpgradeCluster, old_version};
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_new_version_needs_an_archive_command_of_its_own() {
     let slow_archive = |cluster: &Cluster, _| {
         let archive = cluster.path(0, "");
@@ -58,7 +58,7 @@ fn start_archiving() -> Option<(UpgradeCluster, String)> {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn wal_that_cannot_be_archived_at_the_shutdown_stops_the_upgrade() {
     let Some((mut cluster, _)) = start_archiving() else { return };
     // The check cannot notice this, because no WAL file is completed before the shutdown.
@@ -80,7 +80,7 @@ fn wal_that_cannot_be_archived_at_the_shutdown_stops_the_upgrade() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_settings_file_from_before_the_upgrade_cannot_restore_the_old_archive() {
     let Some((mut cluster, apply_old_file)) = start_archiving() else { return };
     cluster.upgrade(&["--archive-command=true"]);
@@ -94,7 +94,7 @@ fn a_settings_file_from_before_the_upgrade_cannot_restore_the_old_archive() {
 /// With an old pgBackRest, this checks the refusals instead. `ci/tests/postgresql-19` has the
 /// newest one.
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn backups_continue_in_a_new_stanza_and_both_versions_can_be_restored() {
     let Some(pgbackrest) = PgBackRest::install() else { return };
     let Some(old) = old_version() else { return };

@@ -91,7 +91,7 @@ macro_rules! tests_for_each_victim {
     )*};
     (@at $step:ident: $($test:ident: $victim:ident, $kill:ident;)*) => {$(
         #[test]
-        #[ignore = "release check"]
+        #[ignore = "slow"]
         fn $test() {
             survives(Step::$step, Victim::$victim, Cluster::$kill);
         }

@@ -209,7 +209,7 @@ impl UpgradeCluster {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn two_servers_and_a_witness_are_upgraded_in_quorum_sync_mode() {
     let builder = Cluster::builder().witnesses(&[3]).set("settings.allow_single_copy=true");
     let Some(mut cluster) = UpgradeCluster::start(builder) else { return };
@@ -262,14 +262,14 @@ fn an_upgrade_keeps_tablespaces_wal_directories_large_objects_and_local_settings
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn an_upgrade_that_is_canceled_in_pg_upgrade_causes_no_error_for_clients() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     cluster.cancel_and_upgrade(3);
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_cluster_can_be_rolled_back_to_the_data_directory_that_a_member_has_kept() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     let written = Ledger::start(&cluster).finish();

@@ -60,7 +60,7 @@ impl UpgradeCluster {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_check_names_a_standby_whose_checksum_setting_differs() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     let written = Ledger::start(&cluster).finish();
@@ -78,7 +78,7 @@ fn the_check_names_a_standby_whose_checksum_setting_differs() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_standby_whose_page_format_changes_after_the_check_takes_a_base_backup() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     let written = Ledger::start(&cluster).finish();
@@ -110,7 +110,7 @@ fn start_with_login_trigger() -> Option<UpgradeCluster> {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_login_trigger_does_not_fire_in_pg_upgrade() {
     let Some(mut cluster) = start_with_login_trigger() else { return };
     cluster.upgrade(&[]);
@@ -120,7 +120,7 @@ fn a_login_trigger_does_not_fire_in_pg_upgrade() {
 
 /// The trigger stands in for any writer that the upgrade does not know how to disable.
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_write_during_pg_upgrade_stops_the_upgrade_and_reaches_no_client() {
     let Some(mut cluster) = start_with_login_trigger() else { return };
     let written = Ledger::start(&cluster).finish();
@@ -135,7 +135,7 @@ fn a_write_during_pg_upgrade_stops_the_upgrade_and_reaches_no_client() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_missing_pg_hba_conf_is_not_replaced_by_that_of_initdb() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     let primary = cluster.primary();
@@ -154,7 +154,7 @@ fn a_missing_pg_hba_conf_is_not_replaced_by_that_of_initdb() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn functions_that_would_run_as_superuser_need_an_option() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     cluster.sql(
@@ -193,7 +193,7 @@ fn functions_that_would_run_as_superuser_need_an_option() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_serializable_database_is_upgraded_and_its_text_search_indexes_are_named() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     let primary = cluster.primary();
@@ -217,7 +217,7 @@ fn a_serializable_database_is_upgraded_and_its_text_search_indexes_are_named() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_function_that_is_created_after_the_check_makes_nobody_a_superuser() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     let signals = cluster.path(0, "");
@@ -237,7 +237,7 @@ fn a_function_that_is_created_after_the_check_makes_nobody_a_superuser() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_settings_of_a_database_do_not_change_its_rows() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     cluster.sql(

@@ -29,7 +29,7 @@ fn assert_refused_with(cluster: &UpgradeCluster, create: &str, reason: &str, rem
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_check_names_what_is_missing_on_a_host() {
     undisturbed(|cluster| {
         let too_old = cluster.try_admin("upgrade --yes --check --to 17").unwrap_err();
@@ -64,7 +64,7 @@ fn the_check_names_what_is_missing_on_a_host() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_check_names_objects_that_cannot_be_upgraded() {
     undisturbed(|cluster| {
         for (create, reason, remove) in [
@@ -95,7 +95,7 @@ fn the_check_names_objects_that_cannot_be_upgraded() {
 
 /// PostgreSQL 17 removed both the library `old_snapshot` and `trace_recovery_messages`.
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_check_names_settings_that_the_new_version_has_removed() {
     let Some(old) = harness::Postgres::version("14") else { return };
     let Some(mut cluster) = UpgradeCluster::start_from(old, Cluster::builder()) else { return };
@@ -127,7 +127,7 @@ fn the_check_names_settings_that_the_new_version_has_removed() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn the_check_names_a_member_that_is_down_and_excludes_a_second_upgrade() {
     undisturbed(|cluster| {
         let standby = *cluster.standbys().last().unwrap();

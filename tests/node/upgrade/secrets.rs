@@ -62,7 +62,7 @@ fn apply(cluster: &Cluster, settings: &str) -> Result<String, String> {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn only_admins_see_the_values_of_settings_and_the_output_of_programs() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     cluster.dba_sql(cluster.primary(), "create extension pg_replica");

@@ -8,7 +8,7 @@ use harness::{Cluster, Condition, LIMIT, Ledger, assert_contains, eventually, wi
 use super::{MEMBERS, UpgradeCluster};
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_slot_that_is_created_after_the_check_stops_the_upgrade() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     let primary = cluster.primary();
@@ -21,7 +21,7 @@ fn a_slot_that_is_created_after_the_check_stops_the_upgrade() {
 }
 
 #[test]
-#[ignore = "release check"]
+#[ignore = "slow"]
 fn a_logical_slot_survives_if_it_was_drained_and_the_old_version_allows_it() {
     let builder = Cluster::builder().set("postgres.parameters.wal_level=logical");
     let Some(mut cluster) = UpgradeCluster::start(builder) else { return };

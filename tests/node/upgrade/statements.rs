@@ -15,7 +15,7 @@ async fn connect(cluster: &UpgradeCluster) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "release check"]
+#[ignore = "slow"]
 async fn a_prepared_statement_works_after_an_upgrade_or_its_session_is_closed() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     cluster.sql(

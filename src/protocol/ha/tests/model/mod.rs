@@ -111,7 +111,7 @@ fn three_data_members_are_safe() {
 }
 
 #[test]
-#[ignore = "takes minutes; part of the release check"]
+#[ignore = "slow"]
 fn larger_bounds_are_safe() {
     exhaust(TwoAndWitness, Budget { commits: 2, failovers: 2, sync_changes: 2, ..ONE_OF_EACH });
     exhaust(TwoAndWitness, Budget { sync_changes: 4, crashes: 2, ..ONE_OF_EACH });

@@ -1,7 +1,12 @@
-# To publish, download the results, merge them with `ci/release-check --export FILE…`, and commit ci/release-results.
-name: Release check
+# Runs tonight's share of ci/nightly, or the parts that you name.
+name: Nightly
 on:
+  schedule:
+    - cron: "0 1 * * *"
   workflow_dispatch:
+    inputs:
+      parts:
+        description: Parts or steps from `ci/nightly --steps`, separated by spaces
 
 permissions:
   contents: read
@@ -16,12 +21,14 @@ jobs:
         with:
           persist-credentials: false
       - id: list
-        run: echo "names=$(ci/release-check --steps | jq -Rnc '[inputs | split(" ")[0]] | unique')" >> "$GITHUB_OUTPUT"
+        run: echo "names=$(jq -Rnc '[inputs | scan("\\S+")]' <<<"${PARTS:-$(ci/nightly --tonight)}")" >>"$GITHUB_OUTPUT"
+        env:
+          PARTS: ${{ inputs.parts }}
 
   part:
     needs: parts
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
@@ -31,17 +38,14 @@ jobs:
         with:
           persist-credentials: false
       - uses: Swatinem/rust-cache@9d47c6ad4b02e050fd481d890b2ea34778fd09d6 # v2.7.8
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ci/release-check ${{ matrix.part }}
-      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
-        if: always()
-        with:
-          name: results-${{ matrix.part }}
-          path: target/release-check/results
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ci/nightly "$PART"
+        env:
+          PART: ${{ matrix.part }}
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         if: failure()
         with:
           name: failures-${{ matrix.part }}
           path: |
-            target/release-check
+            target/nightly
             target/sim-failures
             target/chaos-failures
