@@ -335,6 +335,9 @@ rules! {
     lead_only_with_best_links: KeepCutOffLeader,
     /// I13: a Raft leader without reports steps aside even if none of its pings is answered.
     step_aside_without_links: LeadWithoutLinks,
+    /// I13: the Raft leader steps aside for a better-linked voter even if its own link to that
+    /// voter is slow or lossy.
+    transfer_across_bad_link: LeadAcrossSlowLinks,
     /// I13: Raft waits for a response for as long as it waits for a heartbeat.
     allow_for_distant_members: ExpectQuickResponses,
     /// I13: a leader whose distant followers never respond together restarts their heartbeats.
@@ -420,6 +423,8 @@ rules! {
     report_lease_lapse: ConcealLeaseLapse,
     /// R7: an outage still counts as recorded after its entries have left the control state.
     record_outage_once: RecordOutageAgain,
+    /// R7: the primary does not pass on an outage from a Raft leader that has missed its record.
+    ignore_outdated_outage: TrustOutdatedOutage,
     /// R7: if an outage has ended at some point between two distant reports, its duration is only
     /// an upper bound.
     mark_unseen_end_of_outage: TrustUnseenEndOfOutage,

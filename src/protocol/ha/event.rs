@@ -234,6 +234,9 @@ pub struct HeartbeatReply {
     /// already been recorded. A primary whose node has just restarted has no other way of finding
     /// out.
     pub down_ms: u64,
+    /// The latest history entry that the Raft leader knew of when it measured `down_ms`. A leader
+    /// that has been replaced may not know that its successor has recorded the outage.
+    pub last_event: u64,
     /// Time since the Raft leader last knew the primary to be serving, or `None` if it never did.
     /// The next leader needs this to tell when an outage began.
     pub served_ms: Option<u64>,

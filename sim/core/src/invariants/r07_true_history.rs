@@ -2,8 +2,8 @@
 //!
 //! **Check.** Every time without a commit must appear in the history, and vice versa. An outage
 //! that is marked "at least" may have begun earlier, and one that is marked "at most" may have
-//! begun later or ended earlier. The bound itself must hold. "About" combines the two. No outage may
-//! appear twice.
+//! begun later or ended earlier. The bound itself must hold. "About" combines the two. No outage
+//! may appear twice.
 //!
 //! The simulator (`world::outages`) and `chaos explore` both use this check. Each supplies the
 //! times of the commits, for one *round*: from a fault until the cluster has recovered.

@@ -174,7 +174,7 @@ impl MetricsPage<'_> {
         out.gauge("patroni_pending_restart", help, pending);
         let help = "Always 0; standbys receive WAL only by streaming.";
         out.gauge("patroni_postgres_in_archive_recovery", help, false);
-        let help = "Always 0; the primary is stopped if it loses its majority.";
+        let help = "Always 0; the primary stops committing if it loses its majority.";
         out.gauge("patroni_failsafe_mode_is_active", help, false);
         let help = "PostgreSQL's state: 4 creating replica, 5 running, 6 starting, 11 stopping, \
                     12 stopped, -1 unknown.";

@@ -116,8 +116,12 @@ impl Agent {
             // A new Raft leader knows only the part of the outage that it has seen itself.
             let known = primary.downtime_from_leader;
             let knows_more = known.is_some_and(|known| known.outweighs(duration, cx));
-            if (reply.down_ms > 0 && !knows_more) || is_first {
-                primary.downtime_from_leader = Some(KnownDowntime::until_now(duration, cx));
+            let mut downtime = KnownDowntime::until_now(duration, cx);
+            if cx.rules.ignore_outdated_outage() {
+                downtime.last_event = reply.last_event;
+            }
+            if (reply.down_ms > 0 && !knows_more && downtime.is_unrecorded(cx)) || is_first {
+                primary.downtime_from_leader = Some(downtime);
             }
         }
         if reply.heard {

@@ -53,8 +53,8 @@ pub(super) struct KnownDowntime {
     pub(super) duration: Duration,
     /// When the primary learned of it. The period lasted until at least then.
     pub(super) until: Moment,
-    /// The history's latest entry at that time.
-    last_event: u64,
+    /// The latest history entry known to the member that measured it.
+    pub(super) last_event: u64,
 }
 
 impl KnownDowntime {

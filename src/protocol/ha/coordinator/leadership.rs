@@ -13,6 +13,7 @@
 //!    losing one host does not cause both a Raft election and a failover.
 //! 3. **The leader has been removed, or is losing its vote.**
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -37,6 +38,7 @@ const WORSE_FOR: Duration = Duration::from_secs(3);
 /// How well a member is connected. The fields are compared in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Reach {
+    majority: bool,
     primary: bool,
     members: usize,
 }
@@ -59,9 +61,7 @@ impl Coordinator {
             // Without reports, this leader cannot tell who could win the election, but any transfer
             // stops its heartbeats and so frees the followers to vote. If this member is elected
             // again, it should try another successor. Even one behind a slow link is good enough.
-            let links = self.recent_report(me, now).map(|own| &own.links);
-            let is_down =
-                |node: &NodeId| links.and_then(|it| it.get(node)) == Some(&LinkState::Down);
+            let is_down = |node: &NodeId| self.is_down(me, *node, now);
             // A follower that has restarted accepts entries, but no pings until it has verified us.
             let others = raft.voters.iter().copied().filter(|node| *node != me);
             let others = others.filter(|it| self.rules.step_aside_without_links() || !is_down(it));
@@ -99,22 +99,36 @@ impl Coordinator {
         let is_heard = move |node: &NodeId| {
             self.last_reports.get(node).is_some_and(|last| now.since(last.at) <= limit)
         };
+        // Without good links to a majority, a leader may be unable to commit anything, although its
+        // heartbeats still arrive. A bad link then has to do.
+        let is_stuck = !self.reach(me, now).majority && self.rules.transfer_across_bad_link();
+        let can_transfer = move |node| {
+            let is_down = self.is_down(me, node, now) || self.is_down(node, me, now);
+            self.are_linked(me, node, now)
+                || (is_stuck && !is_down && self.reach(node, now).majority)
+        };
         let voters = self.control.voters();
         (raft.voters.iter().copied())
             .filter(move |node| *node != me && voters.contains(node) && is_near(raft, node))
-            .filter(move |node| (is_heard(node) || !has_reports) && self.are_linked(me, *node, now))
+            .filter(move |node| (is_heard(node) || !has_reports) && can_transfer(*node))
     }
 
     /// Only members that are reporting count. A member that has died would otherwise count for the
     /// voters that have not noticed yet.
     fn reach(&self, node: NodeId, now: Moment) -> Reach {
         let alive = self.recent_reports(now).map(|report| report.node);
-        let mut reach = Reach { primary: false, members: 0 };
-        for other in alive.filter(|other| self.are_linked(node, *other, now)) {
-            reach.primary |= self.control.elected.primary == Some(other);
-            reach.members += 1;
+        let linked: BTreeSet<_> =
+            alive.filter(|other| self.are_linked(node, *other, now)).collect();
+        let voters = self.control.voters();
+        Reach {
+            majority: voters.intersection(&linked).count() * 2 > voters.len(),
+            primary: self.control.elected.primary.is_some_and(|it| linked.contains(&it)),
+            members: linked.len(),
         }
-        reach
+    }
+
+    fn is_down(&self, from: NodeId, to: NodeId, now: Moment) -> bool {
+        self.recent_report(from, now).and_then(|it| it.links.get(&to)) == Some(&LinkState::Down)
     }
 
     /// Whether neither member has reported a problem with its link to the other.

@@ -256,10 +256,13 @@ impl OutageMeter {
         // A server that its node cannot observe, or has yet to observe, may well be committing.
         let is_unobserved =
             !report.observed || (report.process == Process::Up && report.position.is_none());
-        // Contact with the remaining standbys says nothing about when the others were lost.
-        let has_lost_some =
-            blocker == CommitBlocker::TooFewStandbys && !report.attached_standbys.is_empty();
-        let accuracy = match (is_unobserved, has_lost_some) {
+        // Contact with the remaining standbys says nothing about when the others were lost. Nor
+        // does a keepalive, which may have arrived when confirmations could no longer get back.
+        let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
+        let is_dated_by_keepalive = since > commits.confirmed_at + heartbeat * 2;
+        let may_be_older = blocker == CommitBlocker::TooFewStandbys
+            && (!report.attached_standbys.is_empty() || is_dated_by_keepalive);
+        let accuracy = match (is_unobserved, may_be_older) {
             (true, _) => Accuracy::AtMost,
             (false, true) => Accuracy::AtLeast,
             (false, false) => Accuracy::Measured,
@@ -405,7 +408,15 @@ impl OutageMeter {
             no_lease_since.map_or(self.silent_since(control), |at| (at, Accuracy::Measured));
         let accuracy = if self.has_seen_service { accuracy } else { Accuracy::AtLeast };
         let silent = Downtime { ms: millis(now.since(since)), accuracy };
-        std::cmp::max_by_key(self.unrecorded(now, control), silent, |down| down.ms)
+        let mut earlier = self.unrecorded(now, control);
+        // The server may have recovered while its node was down, and used the rest of its lease.
+        let may_have_recovered =
+            !control.sync.relies_on_standbys() || self.has_outlived_reports(control);
+        if no_lease_since.is_none() && may_have_recovered && self.rules.mark_unseen_end_of_outage()
+        {
+            earlier.accuracy = earlier.accuracy.and(Accuracy::AtMost);
+        }
+        std::cmp::max_by_key(earlier, silent, |down| down.ms)
     }
 
     /// The time since the primary was last known to be serving; `None` if it never was.
@@ -422,17 +433,21 @@ impl OutageMeter {
     /// server was running, and not that it was committing. In `async` mode, the primary commits
     /// without any standby, and the voters may renew its lease even after its epoch has ended.
     fn silent_since(&self, control: &ControlState) -> (Moment, Accuracy) {
-        let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
-        let has_outlived_reports = self.received_at > self.heard_at + heartbeat * 2;
         // If this member was away before it became the Raft leader, it has merely missed the
         // reports.
         let had_report = self.open_since.is_some() || self.outage.is_some();
         let last_contact = self.received_at.clamp(self.heard_at, self.lease_end(control));
-        match (control.sync.relies_on_standbys(), has_outlived_reports) {
+        match (control.sync.relies_on_standbys(), self.has_outlived_reports(control)) {
             (true, false) => (last_contact, Accuracy::Measured),
             (true, true) if had_report => (last_contact, Accuracy::AtLeast),
             (true, true) | (false, _) => (self.heard_at, Accuracy::AtMost),
         }
+    }
+
+    /// Whether a standby had contact with the primary's server after its node fell silent.
+    fn has_outlived_reports(&self, control: &ControlState) -> bool {
+        let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
+        self.received_at > self.heard_at + heartbeat * 2
     }
 
     fn lease_end(&self, control: &ControlState) -> Moment {

@@ -91,6 +91,7 @@ impl Coordinator {
     /// Shares what this leader knows, because it may fail before it can record an outage.
     pub(in crate::ha) fn describe_outage(&self, answer: &mut HeartbeatReply, now: Moment) {
         answer.down_ms = self.current.outages.unrecorded(now, &self.control).ms;
+        answer.last_event = self.control.last_event();
         answer.served_ms = self.current.outages.served_ms(now, &self.control);
     }
 

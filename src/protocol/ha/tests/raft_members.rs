@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::fixtures::*;
 use crate::control::{ClusterRequest, Command, ControlState, EndReason, Member, Mode};
 use crate::ha::coordinator::Coordinator;
-use crate::ha::{Action, RaftView, Report};
+use crate::ha::{Action, LinkState, RaftView, Report};
 use crate::ids::{CommandId, NodeId, StoreId, Term};
 
 fn nodes(numbers: &[u64]) -> BTreeSet<NodeId> {
@@ -53,6 +53,28 @@ fn the_raft_leader_moves_once_the_primary_has_served_for_a_second() {
     let to = NodeId(2);
     let expected = Some(Action::TransferLeadership { to });
     assert_eq!(later.next_raft_change(NodeId(1), at(6_000), &raft), expected);
+}
+
+/// What the leader n2 does after five seconds in which all links of `distant` were too slow.
+fn with_distant_member(distant: u64) -> Option<Action> {
+    let control = with_primary(3, Mode::Async);
+    let raft = view(&[1, 2, 3], &[]);
+    let mut coordinator = leading(&control);
+    (0..=5_000).step_by(200).find_map(|now| {
+        for from in 1..=3 {
+            let slow = (1..=3).filter(|to| *to != from && [from, *to].contains(&distant));
+            let links = slow.map(|to| (NodeId(to), LinkState::TooSlow { round_trip_ms: 350 }));
+            let report = Report { detached: None, links: links.collect(), ..detached(from, 100) };
+            coordinator.on_report(report, at(now));
+        }
+        coordinator.next_raft_change(NodeId(2), at(now), &raft)
+    })
+}
+
+#[test]
+fn leadership_moves_away_from_a_distant_member_and_never_to_one() {
+    assert_eq!(with_distant_member(2), Some(Action::TransferLeadership { to: NodeId(3) }));
+    assert_eq!(with_distant_member(1), None, "not even if it is the primary");
 }
 
 #[test]

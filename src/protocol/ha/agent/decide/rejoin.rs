@@ -102,15 +102,17 @@ impl Agent {
             actions.push(Action::Log(format!("{}: {next}", why.reveal())));
         }
         if is_base_backup && let Some(newest) = seen.history.last() {
-            let refusal = self.permanent_refusal();
-            let why = refusal
-                .map(|refusal| format!(" because the primary refused to stream ({refusal})"));
+            let why = match self.permanent_refusal() {
+                Some(refusal) => format!(" because the primary refused to stream ({refusal})"),
+                None if self.directory.needs_base_backup(cx.now) => {
+                    " because repeated attempts to rejoin have failed".into()
+                }
+                None => String::new(),
+            };
             actions.push(Action::Log(format!(
-                "taking a base backup{}; the old data directory, on timeline {} of epoch {}, will \
-                 be retained",
-                why.unwrap_or_default(),
-                newest.timeline.0,
-                newest.epoch.0
+                "taking a base backup{why}; the old data directory, on timeline {} of epoch {}, \
+                 will be retained",
+                newest.timeline.0, newest.epoch.0
             )));
         }
         if cx.rules.announce_diverged_wal() {
