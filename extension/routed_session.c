@@ -340,8 +340,8 @@ on_executor_start(QueryDesc *query, int flags)
 
 /*
  * Overwrites the statement's argument in the query text, which the server would otherwise log with
- * an error or a duration, and show in pg_stat_activity. Other statements in the text are not
- * touched, so a client cannot hide them this way.
+ * an error or a duration, and keep showing in pg_stat_activity. Other statements in the text are
+ * not touched, so a client cannot hide them this way.
  */
 static void
 mask_argument(const PlannedStmt *planned, const char *text)
@@ -352,9 +352,8 @@ mask_argument(const PlannedStmt *planned, const char *text)
 
 	if (quote == NULL)
 		return;
-	for (char *next = quote + 1; next < statement + length; next++)
-		if (isxdigit((unsigned char) *next))
-			*next = '*';
+	for (char *next = quote + 1; next < statement + length && isxdigit((unsigned char) *next); next++)
+		*next = 'x';
 	pgstat_report_activity(STATE_RUNNING, text);
 }
 

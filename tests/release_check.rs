@@ -43,7 +43,7 @@ impl Repository {
     fn build(&self) {
         self.must(
             "mkdir -p target/publish/{built/any,site/v1.0.0} \
-             && git rev-parse HEAD >target/publish/built/any/source \
+             && git rev-parse HEAD | tee target/publish/{built/any,site}/source \
              && touch target/publish/site/v1.0.0/{IMAGES,INSTALL.md}",
         );
     }
@@ -64,9 +64,11 @@ impl Repository {
 
     #[track_caller]
     fn assert_refused(&self, reason: &str) {
-        let output = self.run("deploy/release publish");
-        assert_eq!(output.status.code(), Some(2), "{output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
+        for stage in ["images", "assemble", "publish"] {
+            let output = self.run(&format!("RELEASE_IMAGE=docker.io/a/b deploy/release {stage}"));
+            assert_eq!(output.status.code(), Some(2), "{output:?}");
+            assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
+        }
     }
 }
 
@@ -87,6 +89,10 @@ fn a_pass_counts_only_for_its_own_commit() {
     repository.assert_refused("was not built from this commit");
     repository.build();
     repository.must("deploy/release publish");
+
+    // The files of a rehearsal say so.
+    repository.must("echo RELEASE_IMAGE=10.0.0.1:5000/a >>target/publish/site/source");
+    assert_eq!(repository.run("deploy/release publish").status.code(), Some(2));
 }
 
 #[test]

@@ -249,7 +249,7 @@ fn a_backup_is_restored_to_a_point_in_time_and_becomes_a_new_cluster() {
 fn adopt_names_each_parameter_of_the_user_that_it_changes() {
     let Some(cluster) = single() else { return };
     let more = "Max_Slot_WAL_Keep_Size 10GB # a comment\nauthentication_timeout = '10000ms'\n\
-                work_mem = 7MB\nrestore_command = 'fetch --password secret %f %p'\n";
+                work_mem = 7MB\nrestore_command'fetch --password secret %f %p'\n";
     cluster.initdb(1, more);
     start_by_hand(&cluster, 1);
     cluster.psql(1, "alter system set synchronous_commit = off");

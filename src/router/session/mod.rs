@@ -109,6 +109,8 @@ pub struct ClientSession {
     /// The reason why the router can no longer track this session. Once this is set, the session is
     /// pinned permanently and all messages are passed straight through.
     pin: Option<&'static str>,
+    /// See [`Self::pin_login`].
+    login_pin: Option<&'static str>,
     /// Oversized messages are streamed rather than buffered. These two fields count the bytes still
     /// to come from the client and from the server.
     rest_of_client: usize,
@@ -141,6 +143,7 @@ impl ClientSession {
             held: Vec::new(),
             next_error: None,
             pin: None,
+            login_pin: None,
             rest_of_client: 0,
             rest_of_server: 0,
             has_large_input: false,
@@ -148,9 +151,9 @@ impl ClientSession {
         }
     }
 
-    /// Pins the session for good.
-    pub fn pin(&mut self, reason: &'static str) {
-        self.pin = Some(reason);
+    /// Pins a session for which the shell cannot log in again. Its requests are still tracked.
+    pub fn pin_login(&mut self, reason: &'static str) {
+        self.login_pin = Some(reason);
     }
 
     /// Returns what the shell must do next for this session.

@@ -160,6 +160,7 @@ impl ClientSession {
                 .then_some("is on a server without pg_replica.router_support"),
             Some(self.server.pin.as_str()).filter(|pin| !pin.is_empty()),
             self.pin,
+            self.login_pin,
             self.statements.pin,
             self.request.as_ref().and_then(|request| request.not_kept),
             is_in_message.then_some("was transferring a message of over 1 MiB"),

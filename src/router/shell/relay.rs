@@ -81,7 +81,7 @@ async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
     let mut session = ClientSession::new(login.greeting.clone());
     if credentials.lacks_key() {
         shared.cluster.note_withheld_key();
-        session.pin("was relayed to a server without pg_replica.allow_scram_relay");
+        session.pin_login("was relayed to a server without pg_replica.allow_scram_relay");
     }
     let mut welcome = Vec::new();
     message::put(&mut welcome, server::AUTHENTICATION, &[&[0; 4]]);

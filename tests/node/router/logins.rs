@@ -33,7 +33,8 @@ async fn a_relayed_login_moves_until_its_password_changes() {
         let refused = connect(cluster.login().user(user).password("wrong")).await;
         assert_begins(&describe(&refused.expect_err("a refusal")), "28P01");
     }
-    let without_key = cluster.session(&["select 1"]).await;
+    let (_idle, without_key) = cluster.login().connect(NoTls).await.expect("a login");
+    let without_key = tokio::spawn(without_key);
     cluster.await_log(CLIENTS, "allow_scram_relay=on");
     cluster.wait_for(Condition::Healthy);
     allow_relay(&cluster);
@@ -44,8 +45,9 @@ async fn a_relayed_login_moves_until_its_password_changes() {
         cluster.switch_over().await;
         assert_eq!(ask(&client, "show work_mem").await, "7MB");
     }
-    assert_ne!(ask(&without_key, "select 1").await, "1");
-    cluster.await_log(CLIENTS, "was relayed to a server without pg_replica.allow_scram_relay");
+    let closed = describe(&without_key.await.expect("no panic").expect_err("it cannot move"));
+    assert_begins(&closed, "57P01");
+    assert_contains(&closed, "was relayed to a server without pg_replica.allow_scram_relay");
     assert_eq!(ask(&other, "alter role other password 'new'").await, "");
     cluster.wait_for(Condition::Healthy);
     cluster.switch_over().await;

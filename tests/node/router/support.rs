@@ -125,7 +125,7 @@ async fn other_extensions_see_the_restored_settings() {
 }
 
 #[tokio::test]
-async fn a_move_shows_no_settings_in_the_server_log_or_in_the_activity() {
+async fn a_move_leaves_no_settings_in_the_server_log_or_in_the_activity() {
     let builder = Cluster::builder().set("postgres.parameters.log_min_duration_statement=0");
     let Some(cluster) = RouterCluster::start(builder).await else { return };
     cluster.psql(cluster.primary(), "create role revoked; grant revoked to demo");
@@ -140,7 +140,7 @@ async fn a_move_shows_no_settings_in_the_server_log_or_in_the_activity() {
     assert_contains(&ask(&failing, "select 1").await, "could not move the session");
     let activity = "set pg_replica.restore_settings = '53612e623d6300'; \
                     select query from pg_stat_activity where pid = pg_backend_pid()";
-    assert_contains(&ask(&moved, activity).await, "'**************'; select query from pg_stat");
+    assert_contains(&ask(&moved, activity).await, "'xxxxxxxxxxxxxx'; select query from pg_stat");
     let log = server_log(&cluster);
     assert_contains(&log, "STATEMENT:  set pg_replica.restore_settings");
     let in_hex: String = "swordfish".bytes().map(|byte| format!("{byte:02x}")).collect();

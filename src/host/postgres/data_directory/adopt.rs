@@ -129,8 +129,9 @@ async fn users_values(instance: &PostgresInstance) -> io::Result<BTreeMap<String
 }
 
 fn names_in(configuration: &str) -> BTreeSet<String> {
-    let name = |line: &str| Some(line.trim().split(['=', ' ', '\t']).next()?.to_ascii_lowercase());
-    configuration.lines().filter_map(name).collect()
+    let ends_name = |letter: char| !letter.is_alphanumeric() && !"_.".contains(letter);
+    let name = |line: &str| Some(line.trim().split(ends_name).next()?.to_ascii_lowercase());
+    configuration.lines().filter_map(name).filter(|name| !name.is_empty()).collect()
 }
 
 /// Finds the parameters for which the node's file has another value than `before`.

@@ -6,9 +6,11 @@
 
 # This decides who gets the secret. It precedes all commands, because a host can answer with facts that override the
 # inventory's variables.
-- name: Take the kind of each host from the inventory
+- name: Take the identity of each host from the inventory
   ansible.builtin.set_fact:
-    pg_replica_kind:
+    pg_replica_identity:
+      name: "{{ pg_replica_name }}"
+      address: "{{ pg_replica_address | default(ansible_host) | default(inventory_hostname) }}"
       router: "{{ pg_replica_router | bool }}"
       absent: "{{ pg_replica_absent | bool }}"
       witness: "{{ pg_replica_witness | bool }}"
@@ -29,13 +31,13 @@
 - name: Set the host facts
   ansible.builtin.set_fact:
     pg_replica_host:
-      name: "{{ pg_replica_name }}"
-      address: "{{ pg_replica_address | default(ansible_host) | default(inventory_hostname) }}"
+      name: "{{ pg_replica_identity.name }}"
+      address: "{{ pg_replica_identity.address }}"
       api_port: "{{ (pg_replica_config.api.listen | default(':8008')).split(':') | last }}"
-      router: "{{ pg_replica_kind.router }}"
-      absent: "{{ pg_replica_kind.absent }}"
-      member: "{{ not pg_replica_kind.router and not pg_replica_kind.absent }}"
-      witness: "{{ pg_replica_kind.witness }}"
+      router: "{{ pg_replica_identity.router }}"
+      absent: "{{ pg_replica_identity.absent }}"
+      member: "{{ not pg_replica_identity.router and not pg_replica_identity.absent }}"
+      witness: "{{ pg_replica_identity.witness }}"
       read_replica: "{{ pg_replica_read_replica | bool }}"
       number: "{{ config | regex_findall('(?m)^member = (\\d+)') | join }}"
       cluster: "{{ config | regex_findall('(?m)^cluster = \"(.*)\"') | join }}"
@@ -43,7 +45,7 @@
       is_installed: "{{ lines[0] != '' }}"
       has_other_version: "{{ lines[2] not in ['', pg_replica_postgres_version | string] }}"
     pg_replica_old_config: "{{ config }}"
-    pg_replica_old_secrets: "{{ lines[1].split() if pg_replica_kind.keeps_secret else [] }}"
+    pg_replica_old_secrets: "{{ lines[1].split() if pg_replica_identity.keeps_secret else [] }}"
     pg_replica_new_secret: "{{ pg_replica_secret }}"
   vars:
     lines: "{{ pg_replica_found.stdout_lines }}"

@@ -38,17 +38,18 @@
 - name: Restart members whose binaries or configuration have changed
   ansible.builtin.import_tasks: restart.yml
 
+# Not `run_once`, which would use the variables of the first host. That may be a router, whose facts can override them.
 - name: Apply the cluster-wide settings
   ansible.builtin.import_tasks: settings.yml
-  when: pg_replica_started | length > 0 or not ansible_check_mode
+  when: inventory_hostname == pg_replica_admin and (pg_replica_started | length > 0 or not ansible_check_mode)
 
 - name: Upgrade to the new major version
   ansible.builtin.command: >-
     {{ 'echo would run:' if ansible_check_mode else '' }}
     pg_replica upgrade --to {{ pg_replica_postgres_version }} --yes {{ pg_replica_upgrade_options }}
-  delegate_to: "{{ pg_replica_admin }}"
-  run_once: true
-  when: pg_replica_upgrade | bool and pg_replica_servers | map('extract', hostvars, ['pg_replica_host', 'has_other_version']) is all
+  when:
+    - inventory_hostname == pg_replica_admin
+    - pg_replica_upgrade | bool and pg_replica_servers | map('extract', hostvars, ['pg_replica_host', 'has_other_version']) is all
   check_mode: false
   changed_when: "'--check' not in pg_replica_upgrade_options"
 

@@ -9,7 +9,7 @@
     # No member could restart with a secret that pg_replica rejects.
     validate: sh -c 'out=$(mktemp -d) && trap "rm -r $out" EXIT && pg_replica certs --cluster test --members 1 --dir $out --secret-file %s'
   diff: false
-  when: pg_replica_kind.keeps_secret
+  when: pg_replica_identity.keeps_secret
 
 # Witnesses and routers are not given the secret, because it would let them issue any certificate.
 - name: Keep the certificates of witnesses and routers current
@@ -52,7 +52,7 @@
 - name: Wait until every host uses this step of the rotation
   ansible.builtin.shell: |
     sleep 8
-    {{ 'false' if pg_replica_kind.keeps_secret else 'true' }} || [ /var/lib/pg_replica/home/tls/ca.crt -nt /etc/pg_replica/tls/secret ] ||
+    {{ 'false' if pg_replica_identity.keeps_secret else 'true' }} || [ /var/lib/pg_replica/home/tls/ca.crt -nt /etc/pg_replica/tls/secret ] ||
       { echo "pg_replica has not loaded the new secret; see pg_replica status, and run the playbook again" >&2; exit 1; }
   when: pg_replica_other_secrets | int > 0 and (pg_replica_host.started or pg_replica_step > 0) and not pg_replica_host.absent
   changed_when: false

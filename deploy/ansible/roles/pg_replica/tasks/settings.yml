@@ -11,8 +11,6 @@
       hba: "{{ pg_replica_hba }}"
       parameters: "{{ pg_replica_parameters }}"
       backup: "{{ pg_replica_backup }}"
-  delegate_to: "{{ pg_replica_admin }}"
-  run_once: true
   register: pg_replica_applied
   check_mode: false
   changed_when: false
@@ -23,20 +21,17 @@
 - name: Show what has changed (pg_replica_show_values=true reveals hidden text)
   ansible.builtin.debug:
     msg: "{{ pg_replica_applied.stderr or (pg_replica_applied.stdout | from_json).differences }}"
-  run_once: true
   changed_when: "'->' in pg_replica_applied.stdout"
   # A preview cannot validate a library whose package it has not installed.
-  failed_when: pg_replica_applied.rc != 0 and not (ansible_check_mode and hostvars[pg_replica_admin].pg_replica_extras is changed)
+  failed_when: pg_replica_applied.rc != 0 and not (ansible_check_mode and pg_replica_extras is changed)
 
 - name: Preview the restarts of PostgreSQL
   when: ansible_check_mode
-  run_once: true
   block:
     - name: List the parameters that require a restart
       ansible.builtin.command:
         argv: [runuser, -u, postgres, --, psql, -XAtc, "select 'parameters.' || lower(name) from pg_settings where context = 'postmaster'"]
         chdir: /
-      delegate_to: "{{ pg_replica_admin }}"
       register: pg_replica_static
       changed_when: false
       check_mode: false
@@ -56,7 +51,5 @@
 
 - name: Restart PostgreSQL on members with a pending restart
   ansible.builtin.command: pg_replica restart --pending --yes {{ pg_replica_force | bool | ternary('--force', '') }}
-  delegate_to: "{{ pg_replica_admin }}"
-  run_once: true
   register: pg_replica_restarted
   changed_when: "'No member needs a restart' not in pg_replica_restarted.stdout"

@@ -1,6 +1,5 @@
 - name: Verify the cluster
-  delegate_to: "{{ pg_replica_admin }}"
-  run_once: true
+  when: inventory_hostname == pg_replica_admin
   block:
     - name: Wait for the first backup, if one is due
       ansible.builtin.command: pg_replica status --json
