@@ -23,7 +23,8 @@ pub struct ServerView {
     pub has_waiting_commits: bool,
     /// The epoch in which it runs as primary; `None` if it does not.
     pub primary_epoch: Option<Epoch>,
-    /// Whether its commits wait for standbys.
+    /// Whether it is fenced without regard to clocks. That holds in `quorum-sync` mode, unless it
+    /// was replaced by a failover that accepted data loss, which waits only for the lease.
     pub synchronous: bool,
     /// Whether it is a primary or a standby.
     pub role: ServerRole,

@@ -528,13 +528,15 @@ impl World {
             let server = &member.server;
             let position = server.position();
             let own = server.replay_lsn().unwrap_or_default();
+            let is_overridden =
+                server.primary_epoch().is_some_and(|it| it < newest.last_lossy_epoch);
             ServerView {
                 node: server.node(),
                 could_acknowledge: server.could_acknowledge_now(),
                 has_lease: server.admits_writers(),
                 has_waiting_commits: server.has_waiting_commits(),
                 primary_epoch: server.primary_epoch(),
-                synchronous,
+                synchronous: synchronous && !is_overridden,
                 role: server.role().unwrap_or(ServerRole::Standby),
                 up: server.process() == ServerProcess::Up,
                 is_intact: server.is_intact_primary(),
