@@ -73,7 +73,7 @@ pub async fn adopt(
     let signal = instance.data.join("standby.signal");
     instance.prepare().with_context(cannot_prepare)?;
     copy_configuration(instance, config_dir)?;
-    let before = users_values(instance).await.with_context(cannot_prepare)?;
+    let before = original_values(instance).await.with_context(cannot_prepare)?;
     let kept = configure(instance, &control).await.with_context(cannot_prepare)?;
     let overridden = overridden(instance, before).await.with_context(cannot_prepare)?;
     if !is_standby {
@@ -115,11 +115,11 @@ async fn value_with(
 }
 
 /// The current values of the parameters that are set both by the user's files and by the node.
-async fn users_values(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
+async fn original_values(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
     let own = settings::text(instance, &ServerSettings::default(), parameters::load(instance)?)?;
-    let users = [UserFile::Parameters, UserFile::AlterSystem].map(|file| file.present(instance));
+    let files = [UserFile::Parameters, UserFile::AlterSystem].map(|file| file.present(instance));
     let mut values = BTreeMap::new();
-    for name in names_in(&users.join("\n")).intersection(&names_in(&own)) {
+    for name in names_in(&files.join("\n")).intersection(&names_in(&own)) {
         // This fails only if a file is broken, which `configure` explains.
         if let Ok(value) = value_with(instance, UserFile::Parameters.name(), name).await {
             values.insert(name.clone(), value);
